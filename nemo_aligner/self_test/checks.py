@@ -1,4 +1,4 @@
-"""The checks, as a worker process runs them. Each imports what it needs there, and returns an `Outcome`."""
+"""Defines the checks that the self-test's workers run. Each imports what it needs there, and returns an `Outcome`."""
 
 import logging.handlers
 import subprocess
@@ -26,10 +26,13 @@ class Outcome:
 
 
 class Checks(Service):
-    """Each check works in an empty folder."""
+    """The worker service whose methods are the self-test's checks. Each check works in an empty folder."""
 
     def compare(self, folder: Path, kind: str, precision: str) -> Outcome:
-        """See `comparison.compare`. It also fails if a kernel or a CUDA graph was replaced by a slower fallback."""
+        """Check sampling and training of a tiny model of this `kind` against transformers; see `comparison.compare`.
+
+        The check also fails if a kernel or a CUDA graph was replaced by a slower fallback.
+        """
         import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
         # isort: split
@@ -63,7 +66,10 @@ class Checks(Service):
         return Outcome(is_ok, [f"errors: {', '.join(details)}", *messages])
 
     def train(self, folder: Path) -> Outcome:
-        """Two steps of `megatron-rs train` on one device, with a checkpoint and an export."""
+        """Check that two steps of `megatron-rs train` change a tiny model's weights and keep them finite.
+
+        The run uses one device, and writes a checkpoint and an export.
+        """
         from nemo_aligner.self_test.tiny_models import save_tiny_model
 
         save_tiny_model(folder / "model", "MoE")
@@ -89,7 +95,7 @@ class Checks(Service):
         return Outcome(are_finite and has_changed, [f"the weights {state if are_finite else 'are not finite'}"])
 
     def communicate(self, folder: Path, rank: int, world_size: int, backend: str) -> Outcome:
-        """An all-reduce, and a message to the next rank, with the other processes that were given this folder."""
+        """Check an all-reduce and a send to the next rank, among the processes that were given this folder."""
         import torch
         import torch.distributed as dist
 

@@ -1,4 +1,4 @@
-"""The checks of `doctor --self-test` under a launcher with several hosts: those that a run makes, and an all-reduce."""
+"""Runs `doctor --self-test` under a launcher with several hosts: a run's checks of its hosts, and an all-reduce."""
 
 import importlib.metadata
 import os
@@ -20,9 +20,10 @@ _NUM_REDUCED = 2**22  # float32 numbers
 
 
 def check_cluster(meeting: Meeting) -> dict[str, Outcome]:
-    """Return the outcome of each check by its name. The folder that is tested is the working directory.
+    """Check the hosts' shared folder, package versions and all-reduce, and return each check's outcome by its name.
 
-    Collective over the meeting. Raises ConfigError as the start of a run does if the ranks cannot connect.
+    The folder that is tested is the working directory. Collective over the meeting. Raises ConfigError if the ranks
+    cannot connect, as the start of a run does.
     """
     facts = {f"the version of {name}": importlib.metadata.version(name) for name in _PACKAGES}
     report = compare_hosts(meeting, Path.cwd(), facts, lambda *_: ("no run should be written there", False))

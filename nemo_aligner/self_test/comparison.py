@@ -23,28 +23,28 @@ _TIMES_THE_REFERENCE = 3.0  # in bf16, of the error that transformers has in bf1
 
 @dataclass(frozen=True)
 class Deviation:
-    """From the result of transformers in float32."""
+    """A result's error relative to transformers in float32, and the largest error that is allowed."""
 
     found: float
     limit: float
 
     @property
     def is_ok(self) -> bool:
-        """False for NaN."""
+        """Whether the error is within the limit; False for NaN."""
         return self.found <= self.limit
 
 
 def compare(
     policy: Any, folder: Path, prompts: Sequence[str] = PROMPTS, num_samples: int = 3, max_length: int = 24
 ) -> dict[str, Deviation]:
-    """Of the sampled tokens, their log-probabilities, the loss of training on them, and its gradients.
+    """Sample from the policy, backpropagate the loss on the samples, and return the deviations from transformers.
 
     Args:
         policy: a `MegatronGPTRSModel` on one device, loaded from the Hugging Face model in `folder`.
 
     Returns:
-        "tokens" in probability, "log-probabilities" and "loss" in nats per token, and "gradients" relative to their
-        norm, for the worst parameter.
+        The deviations by name: the sampled "tokens" in probability, "log-probabilities" and "loss" in nats per token,
+        and "gradients" relative to their norm, for the worst parameter.
     """
     groups = policy.sample([{"text": text} for text in prompts], num_samples, max_length=max_length)
     sampled = [rollout for group in groups for rollout in group]
@@ -96,7 +96,10 @@ def _train(policy: Any, rollouts: Sequence[Rollout]) -> tuple[float, dict[str, t
 def _reference(
     policy: Any, folder: Path, rollouts: Sequence[Rollout], dtype: torch.dtype
 ) -> tuple[_Result, list[torch.Tensor]]:
-    """What transformers computes, and each response's probabilities [tokens, vocabulary]."""
+    """Return the log-probabilities, loss and gradients that transformers computes for these rollouts in `dtype`.
+
+    The second result has each response's probabilities [tokens, vocabulary].
+    """
     options = {"dtype": dtype, "attn_implementation": "eager", "experts_implementation": "eager"}
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, **options).to(current_device())
     sums, probabilities = [], []
@@ -118,7 +121,7 @@ def _reference(
 
 
 def _error_of_draws(policy: Any, rollouts: Sequence[Rollout], probabilities: Sequence[torch.Tensor]) -> float:
-    """How far, on average, a token's random number lies outside that token's part of the cumulative distribution."""
+    """Return the mean distance of a sampled token's random number from that token's interval of the reference CDF."""
     distances = []
     for rollout, of_tokens in zip(rollouts, probabilities, strict=True):
         allowed = of_tokens[:, : policy.tokenizer.vocab_size].double()

@@ -17,7 +17,10 @@ Request = tuple  # a method of `Checks` and its arguments after the folder
 
 
 def checks_for_this_machine() -> dict[str, list[Request]]:
-    """By name, the requests of each check's processes. The models run on the first visible GPU."""
+    """Return the checks that suit this machine by name, each as a list with one request per process.
+
+    The models run on the first visible GPU.
+    """
     num_gpus = torch.cuda.device_count()
     name, precision = ("bf16", "bf16") if num_gpus and not lacks_bf16() else ("float32", "32")
     checks: dict[str, list[Request]] = {
@@ -32,7 +35,10 @@ def checks_for_this_machine() -> dict[str, list[Request]]:
 
 
 def run_checks(checks: dict[str, list[Request]], timeout_s: float = TIMEOUT_S) -> dict[str, Outcome]:
-    """The outcome of each check: that of the first process that has failed, or else of the first."""
+    """Run all checks concurrently in worker processes, and return each check's outcome by its name.
+
+    A check with several processes has the outcome of the first one that fails, or else of the first one that finishes.
+    """
     outcomes: dict[str, Outcome] = {}
     with tempfile.TemporaryDirectory(prefix="megatron-rs-") as root, contextlib.closing(WorkerPool(Checks())) as pool:
         # The user's model cache may be full, and must not lose a model to these.
