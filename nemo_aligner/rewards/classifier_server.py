@@ -17,7 +17,7 @@ _Text = tuple[Chat | None, str, str]
 
 
 def serve_classifier(model: RewardModel, settings: EndpointSettings) -> None:
-    """Answer requests with `texts` (see `read_texts`) until interrupted."""
+    """Serve a reward model until interrupted. Each request has the input `texts`, which `read_texts` parses."""
     endpoint.serve(
         partial(answer_separately, read=_read, score=partial(_score, model)),
         (TEXTS,),

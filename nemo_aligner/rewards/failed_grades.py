@@ -21,13 +21,13 @@ def is_graded(details: Mapping[str, object]) -> bool:
 
 
 class FailedGrades:
-    """The counts over the `details` of many responses, with the reason for the first failure of each kind."""
+    """Counts grader failures and schema violations in responses' `details`, and keeps the first reason for each."""
 
     def __init__(self) -> None:
         self._counts, self._reasons = Counter[str](), dict[str, object]()
 
     def add(self, details: Mapping[str, object]) -> None:
-        """Count one response."""
+        """Add the `details` of one response to the counts."""
         names = {key.rpartition("/")[2]: value for key, value in details.items()}
         self._counts.update(names.keys() & {GRADER_FAILED, GRADER_ERROR, SCHEMA_VALID, SCHEMA_ERROR})
         self._reasons = {key: names[key] for key in names.keys() & {GRADER_ERROR, SCHEMA_ERROR}} | self._reasons
@@ -38,7 +38,7 @@ class FailedGrades:
         return self._counts[SCHEMA_ERROR] > (1 - _FEW_VALID) * self._counts[SCHEMA_VALID] > 0
 
     def warnings(self) -> Iterator[tuple[str, str]]:
-        """Yield a warning for each kind of failure that has occurred, after its key in the details."""
+        """Yield a pair for each kind of failure that has occurred: its key in the details, and a warning."""
         counts = self._counts
         if counts[GRADER_ERROR]:
             share = f"{counts[GRADER_ERROR]:,} of {counts[GRADER_FAILED]:,} responses"

@@ -1,4 +1,4 @@
-"""The lines with which a command says what its reward is."""
+"""Builds the lines that a command prints to describe its reward."""
 
 from collections.abc import Callable, Iterator, Mapping
 
@@ -9,7 +9,7 @@ from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.terminal import INDENT
 
 RewardLines = Callable[[bool, int], Iterator[str]]  # takes `may_reason` and `num_responses`
-_READ_ANSWERS = GRADERS.keys() - {"pattern"}  # they remove reasoning themselves
+_READ_ANSWERS = GRADERS.keys() - {"pattern"}  # these graders remove the reasoning themselves
 # Each view in words, and the value of the flag that changes it
 _VIEWS = {
     "answer": ("the answer without reasoning", "full"),
@@ -34,14 +34,14 @@ def reward_in_words(
     may_reason: bool,
     num_responses: int,
 ) -> Iterator[str]:
-    """The weighted sum and what each function sees, with the flags that change them.
+    """Yield the lines that show the weighted sum of rewards, what each function sees, and the flags that change this.
 
     Args:
-        functions: of the sources that are not servers, under the same names.
+        functions: the signatures of the sources that are not servers, under the same names.
         has_environment_reward: there is an environment with `get_reward`, whether it is among the sources or not.
-        schema: that of the response format; "" without one.
+        schema: the JSON Schema of the response format; "" without one.
         may_reason: responses may have reasoning; otherwise every view of them is the same.
-        num_responses: how many the command will score at most.
+        num_responses: how many responses the command will score at most.
     """
     if sources:
         yield f"reward     {' + '.join(map(_term, sources.values()))}"

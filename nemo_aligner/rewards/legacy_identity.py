@@ -1,4 +1,4 @@
-"""How saved rewards were identified before 0.7.0: a built-in grader by the checksum of its file, not its version."""
+"""Recognizes rewards saved before 0.7.0, which identified a built-in grader by its file's checksum, not its version."""
 
 import re
 
@@ -34,12 +34,19 @@ _CHECKSUMS = {
 
 
 def earlier_identities(identity: str) -> set[str]:
-    """A text with descriptions of rewards, as each release wrote it if their verdicts are still the same."""
+    """Return the forms in which releases 0.4 to 0.6 wrote `identity`, a text with descriptions of rewards.
+
+    A grader's version is replaced by a release's checksum only if the grader still scores as it did in that release.
+    """
     return {_as_in_release(identity, release) for release in _CHECKSUMS}
 
 
 def identity_in_0_4(identity: str, sees: str) -> str:
-    """The same for 0.4.0 and earlier, which had no name for what a reward saw; that was what `sees` is today."""
+    """Return `identity`, a text with descriptions of rewards, as version 0.4.0 and earlier wrote it.
+
+    Those versions did not record which part of a response a reward saw. `sees` is today's name for the part that it
+    saw, and the suffix that names it is removed.
+    """
     return _as_in_release(identity, "0.4").replace(identity_suffix(sees), "")
 
 

@@ -35,7 +35,9 @@ _OTHER_WORDS = {"ifeval": "constraints", "code": "python_tests", "regex": "patte
 
 
 def full_target(target: str) -> str:
-    """The import path for a grader's short name, a reward model, a file or a URL; other targets stay unchanged.
+    """Return the import path of the grader for a short name, a reward model, a grader's file or a server's URL.
+
+    Any other target is returned unchanged.
 
     Raises:
         ConfigError: for a bare name that is no grader, or a shortened path of a grader's class.
@@ -57,17 +59,20 @@ def full_target(target: str) -> str:
 
 
 def implied_kwargs(target: str) -> dict[str, str]:
-    """The options of `full_target` that a reward model's name, a grader's file or a server's URL sets."""
+    """Return the grader option that `target` sets if it is a reward model, a grader's file or a URL; otherwise {}."""
     return {_LOCATED[kind][1]: target} if (kind := _kind_of_location(target)) else {}
 
 
 def stored_target(target: str) -> str:
-    """The target as a config has it: graders by their import paths. Raises ConfigError as `full_target` does."""
+    """Return a target as a config stores it: a grader's short name becomes its import path, and others stay the same.
+
+    Raises ConfigError for a bare name that is not a grader, or a shortened path of a grader's class.
+    """
     return target if _kind_of_location(target) else full_target(target)
 
 
 def reward_names(targets: Sequence[str]) -> dict[str, str]:
-    """The targets by the names that logs and `--min-reward` use."""
+    """Return a dict from the name that logs and `--min-reward` use for each reward to that reward's target."""
     return dict(zip(names_of([_kind_of_location(target) or target for target in targets]), targets, strict=True))
 
 
@@ -82,24 +87,27 @@ def _kind_of_location(target: str) -> str | None:
 
 
 def _holds_model(path: Path) -> bool:
-    """Return whether a folder or its only model has a config. Raises ConfigError if it has several models."""
+    """Return whether a folder, or the only model in it, has a model or adapter config.
+
+    Raises ConfigError if the folder holds several models.
+    """
     return any((model_within(path) / name).is_file() for name in ("config.json", "adapter_config.json"))
 
 
 def short_name(target: str) -> str:
-    """The short name of a built-in reward; any other target is returned unchanged."""
+    """Return the short name of a built-in reward; any other target is returned unchanged."""
     if target.endswith(".environment_state.environment_reward"):
         return "the environment's get_reward"
     return next((name for name, path in GRADERS.items() if path == target), target)
 
 
 def is_only_label(targets: Iterable[object]) -> bool:
-    """Return whether these targets of a run's rewards are just the grader `label`, so that it trains a classifier."""
+    """Return whether the grader `label` is the only one of a run's reward targets, so that it trains a classifier."""
     return [short_name(str(target)) for target in targets] == ["label"]
 
 
 def built_in_threshold(target: str | None) -> float | None:
-    """The reward of a correct response, if `target` is a built-in or a saved grader that has one."""
+    """Return the reward of a correct response if `target` is a built-in or saved grader that has one, else None."""
     if target and is_grader_file(target):
         return 1 if read_job(target).is_binary else None
     target = full_target(target) if target else ""
@@ -107,17 +115,20 @@ def built_in_threshold(target: str | None) -> float | None:
 
 
 def is_judge(target: str | None) -> bool:
-    """Whether the reward is the LLM judge or has a model grader, whose calls may be paid for."""
+    """Return whether the reward is the LLM judge or has a model grader, whose calls may be paid for."""
     if target and is_grader_file(target):
         return read_job(target).calls_a_model
     return target in ("judge", GRADERS["judge"])
 
 
 def calls_a_model(target: str | None) -> bool:
-    """Whether the reward is the LLM judge, a reward model, or a server, which has no `target` in a config."""
+    """Return whether the reward is an LLM judge, a reward model or a server.
+
+    An empty `target` counts as a server, since a config has no target for one.
+    """
     return not target or is_judge(target) or full_target(target) in (_LOCATED["classifier"][0], _LOCATED["server"][0])
 
 
 def is_majority_vote(target: str | None) -> bool:
-    """Whether the reward compares all responses to a prompt, and so needs a fixed number of them."""
+    """Return whether the reward is `majority_vote`, which compares a prompt's responses and needs a fixed number."""
     return target in ("majority_vote", GRADERS["majority_vote"])

@@ -15,11 +15,14 @@ from nemo_aligner.rollout import RolloutBatch
 
 
 class SchemaGate(Scorer):
-    """Gives an invalid answer 0, also for each part, and the detail `schema_error`; another scorer gets the others.
+    """Wraps a scorer, and passes it only the answers that satisfy a JSON schema.
+
+    An invalid answer gets the reward 0, also for each part, and the detail `schema_error`.
 
     Args:
         schema: JSON Schema, as text.
-        tokenizer, end_strings: those of `Detokenizer`.
+        tokenizer: the policy's tokenizer, in NeMo's wrapper.
+        end_strings: the stop strings with which the rollouts were sampled.
     """
 
     def __init__(self, scorer: Scorer, schema: str, tokenizer: Any, end_strings: Sequence[str] = ()):

@@ -13,7 +13,7 @@ from nemo_aligner.rollout import Rollout, RolloutBatch, shortest_reward
 
 
 class ScoresFuture(FutureResult):
-    """Rewards in flight.
+    """A future for the rewards of a batch that is being scored.
 
     Args:
         future: gives the `Scores` on the replica's source rank; None on the others.
@@ -31,7 +31,7 @@ class ScoresFuture(FutureResult):
         self.future: Any = future
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait up to `timeout_s` seconds for the scores or a failure; returns whether they are available. Local."""
+        """Wait up to `timeout_s` seconds, and return whether the scores or a failure have arrived. Not a collective."""
         return self.future is None or not concurrent.futures.wait([self.future], timeout_s).not_done
 
     def scores(self) -> Scores:
@@ -43,7 +43,10 @@ class ScoresFuture(FutureResult):
         return share_from_source(self._on_source)
 
     def result(self) -> torch.Tensor:
-        """As `scores`, but returns float32 [B, 1] on this process's device; NaN where there is no reward."""
+        """Wait for the scores, and return the rewards as float32 [B, 1] on this process's device; NaN for no reward.
+
+        Also sets `parts`, `lost`, `unjudged` and `details`. Collective over the replica, in the order of the requests.
+        """
         scores = self.scores()
         self.lost, self.unjudged, self.details = scores.lost, scores.unjudged, scores.details
         self.parts = {name: _as_column(part) for name, part in scores.parts.items()}
@@ -54,14 +57,14 @@ class ScoresFuture(FutureResult):
 
 
 class Scorer:
-    """A reward function, a reward server, or a weighted sum of these.
+    """The interface for scoring rollouts with a reward function, a reward server, or a weighted sum of these.
 
     Attributes:
         description: changes when the rewards may change, so that saved ones are not reused.
         num_workers: how many requests it answers concurrently.
         record_keys: the dataset columns that it names.
-        part_names: those of the rewards of which it is a weighted sum.
-        detail_names: the details that are parts of its score, as those of a multi grader.
+        part_names: the names of the rewards of which it is a weighted sum.
+        detail_names: the keys of the details that are parts of its score, such as the parts of a multi grader.
     """
 
     description: Any = None
@@ -75,11 +78,11 @@ class Scorer:
         raise NotImplementedError
 
     def close(self) -> None:
-        """End its processes and connections; pending requests are dropped."""
+        """End the scorer's processes and connections. Pending requests are dropped."""
 
 
 class Adapter(Scorer):
-    """Any object whose `infer_rm(batch).result()` gives rewards [B, 1], as NeMo-Aligner's scripts pass one."""
+    """Makes a `Scorer` of any object whose `infer_rm(batch).result()` gives rewards [B, 1], as in NeMo-Aligner."""
 
     def __init__(self, rm: Any):
         self._rm = rm
@@ -97,7 +100,7 @@ class Adapter(Scorer):
 
 class _AdaptedFuture(ScoresFuture):
     def wait(self, timeout_s: float) -> bool:
-        """True for a future that can only block in `result`."""
+        """Wait up to `timeout_s` seconds, and return whether the result is ready; True if the future has no `wait`."""
         return not hasattr(self.future, "wait") or self.future.wait(timeout_s)
 
     def scores(self) -> Scores:
@@ -108,12 +111,12 @@ class _AdaptedFuture(ScoresFuture):
 
 
 def submit(scorer: Scorer, rollouts: Sequence[Rollout], pad_id: int = 0, step: int | None = None) -> ScoresFuture:
-    """Start scoring; `assign` gives the rollouts the future's `scores`."""
+    """Start scoring the rollouts, and return the future. Pass its `scores()` to `assign` to store the rewards."""
     return scorer.infer_rm(RolloutBatch(rollouts, pad_id, step=step))
 
 
 def assign(scores: Scores, rollouts: Sequence[Rollout]) -> None:
-    """Store the scores in their rollouts."""
+    """Store the reward, the partial rewards and the details of each row of `scores` in the corresponding rollout."""
     parts = {name: part.tolist() for name, part in scores.parts.items()}
     reasons = {**scores.unjudged, **scores.lost}
     for row, (rollout, reward) in enumerate(zip(rollouts, scores.rewards.tolist(), strict=True)):

@@ -51,7 +51,7 @@ class Scores:
 
     @classmethod
     def of(cls, rewards: torch.Tensor, notes: Sequence[Mapping]) -> "Scores":
-        """Build the scores from rewards [B] and the result of the method `notes`."""
+        """Build `Scores` from rewards [B] and a dict per response with the optional keys lost, unjudged and details."""
         lost, unjudged = (
             {row: note[name] for row, note in enumerate(notes) if name in note} for name in ("lost", "unjudged")
         )

@@ -1,4 +1,7 @@
-"""What a reward function gets of a response. Imports neither torch nor NeMo, as its process does without them."""
+"""Builds the texts that a reward function gets for a response.
+
+Imports neither torch nor NeMo, because a reward's process runs without them.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,10 +12,10 @@ from nemo_aligner.rewards.trl import ChatText, completion
 
 
 class Answer(ChatText):
-    """The answer of a response that has reasoning. Its `messages` have that under `reasoning_content`.
+    """The answer text of a response that has reasoning. Its `messages` hold the reasoning under `reasoning_content`.
 
     Attributes:
-        reasoning: that of all turns.
+        reasoning: the reasoning of all turns.
         source: the last message, and all turns if it has several; see `with_reasoning`.
         opening_tag: the tag that a prompt wrote to open the reasoning, with the white space after it; or empty.
         sent: the response as it was received. It includes the reasoning only if that was a part of the text.
@@ -30,7 +33,10 @@ class Answer(ChatText):
 
 
 def response_text(answer: Message, turns: Sequence[Message] | None = None) -> str:
-    """An entry of the column `responses`."""
+    """Return the text of a response's answer, without the reasoning, as an entry of a reward's `responses`.
+
+    It is an `Answer` if the response has reasoning, a `ChatText` if `turns` are given, and otherwise a plain string.
+    """
     messages = [answer] if turns is None else turns
     if not any(each.has_reasoning for each in (answer, *messages)):
         return answer.content if turns is None else ChatText(answer.content, [each.as_given() for each in turns])
@@ -43,7 +49,7 @@ def response_text(answer: Message, turns: Sequence[Message] | None = None) -> st
 
 
 def _inline(answer: Message, turns: Sequence[Message] | None, has_tag: bool) -> str:
-    """Return the response after its reasoning. `has_tag` adds the opening tag that a prompt wrote."""
+    """Return the text of a response's reasoning followed by its answer. `has_tag` adds the prompt's opening tag."""
 
     def text_of(message: Message) -> str:
         return (message.prefill if has_tag else "") + message.inline
@@ -54,7 +60,10 @@ def _inline(answer: Message, turns: Sequence[Message] | None, has_tag: bool) -> 
 
 
 def with_reasoning(response: str, has_tag: bool = True) -> str:
-    """Return an entry of `responses` with its reasoning in tags. `has_tag` includes one that the prompt wrote."""
+    """Return an entry of `responses` with its reasoning, in tags, before the answer.
+
+    `has_tag` says whether to include an opening tag that the prompt wrote.
+    """
     if not isinstance(response, Answer):
         return response
     return with_parsed_turns(_inline(*response.source, has_tag), response.parsed, response.call_parsing)
@@ -66,12 +75,15 @@ def opening_tag_of(response: str) -> str:
 
 
 def as_sent(response: str) -> str:
-    """An entry of `responses` as its model, server or file gave it."""
+    """Return an entry of `responses` as its model, server or file gave it, with any reasoning that was in the text."""
     return response.sent if isinstance(response, Answer) else response
 
 
 def text_columns(completions: Sequence[Completion]) -> dict[str, Any]:
-    """The arguments of `scores_of` that come from the responses: lists with an entry for each."""
+    """Return the columns that a reward function can take from completions, each a list with an entry per completion.
+
+    They are `prompts`, `responses`, `raw_responses`, `response_tokens` and `finished`.
+    """
     return {
         "prompts": [_prompt_text(each.prompt, each.opening) for each in completions],
         "responses": list(map(_response_of, completions)),
@@ -110,7 +122,10 @@ def _prompt_text(prompt: str, opening: Mapping[str, Any] | None) -> str:
 
 
 def whole_chat(prompt: str, response: str, record: Mapping[str, Any]) -> list[dict] | None:
-    """The messages of a prompt and its response, without the response's reasoning; None for a raw-text prompt."""
+    """Return the messages of a prompt and its response, or None for a raw-text prompt.
+
+    The response's reasoning is left out.
+    """
     if "messages" not in record:
         return None
     before = prompt.messages if isinstance(prompt, ChatText) else record["messages"]
