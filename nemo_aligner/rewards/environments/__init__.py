@@ -1,1 +1,1 @@
-"""An episode's environment, as a reward function sees it."""
+"""Gives a reward function access to an episode's environment, which runs in another process."""

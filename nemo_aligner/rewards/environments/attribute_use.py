@@ -1,4 +1,4 @@
-"""Which attributes a user's function can read from objects that it is given, found from its bytecode.
+"""Finds out from the bytecode of a user's function which attributes it can read from the objects that it is given.
 
 Calling the function once would show only the branch that it takes for that input.
 """
@@ -22,7 +22,7 @@ _LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) for name in ("stdlib", "pureli
 
 
 def attributes_used(function: object) -> frozenset[str]:
-    """The attribute names that `function`, or the user's code that it refers to, reads from arguments and locals.
+    """Return the attribute names that `function`, or user code that it refers to, reads from arguments and locals.
 
     A method that is called with arguments is listed as "name(...)". Installed packages other than the function's own
     are not searched.
@@ -37,9 +37,10 @@ def attributes_used(function: object) -> frozenset[str]:
 
 
 def methods_calling(kind: type, name: str) -> frozenset[str]:
-    """`name`, and the methods and properties of a class that call it without arguments, directly or indirectly.
+    """Return `name` and the names of the methods and properties of `kind` that call it without arguments.
 
-    They are listed as in `attributes_used`.
+    Indirect calls count too. Each name that is found is listed in both forms, "method" and "method(...)", because
+    `attributes_used` writes the latter for a call with arguments.
     """
     members = {key: value for base in reversed(kind.__mro__[:-1]) for key, value in vars(base).items()}
     used = {key: attributes_used(value) for key, value in members.items() if key != name and not key.startswith("__")}
@@ -81,7 +82,10 @@ class _Search:
             self._owners.append((value, set()))
 
     def add_used_members(self) -> None:
-        """A name that is read from an unknown object may be a member of any object that the code can reach."""
+        """Queue for a visit the members of the user's classes and instances whose names the code was found to read.
+
+        A name that is read from an unknown object may be a member of any object that the code can reach.
+        """
         names = {"__init__", "__call__", *(name.removesuffix(_WITH_ARGUMENTS) for name in self.names)}
         for owner, visited in self._owners:
             self.pending += (_attribute(owner, name) for name in names - visited)
@@ -139,7 +143,7 @@ def _is_library(package: str, file: str | None) -> bool:
 
 
 def _users_module(name: str) -> object:
-    """What an import statement within a function will import, unless that is a library."""
+    """Import and return the module `name`; return `_UNKNOWN` if it belongs to a library or cannot be imported."""
     package = name.partition(".")[0]
     try:
         spec = importlib.util.find_spec(package)
@@ -159,7 +163,7 @@ def _is_environment(value: object) -> bool:
 
 
 def _attribute(owner: object, name: str) -> object:
-    """Without running the owner's code, such as a property."""
+    """Return an attribute of `owner`, or `_UNKNOWN`, without running the owner's code, such as a property."""
     value = inspect.getattr_static(owner, name, _UNKNOWN)
     is_method = isinstance(value, FunctionType) and value is inspect.getattr_static(type(owner), name, None)
     return MethodType(value, owner) if is_method else value

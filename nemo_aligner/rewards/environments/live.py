@@ -76,7 +76,12 @@ class EnvironmentServer:
                     client.send(self._answer(client.recv_bytes()))
 
     def _answer(self, request: bytes) -> tuple[str, Any, bool, dict[str, _Remote] | None]:
-        """The kind of the result, the result, whether it came from a coroutine, and the attributes if asked for."""
+        """Carry out one pickled request on the environment or one of its objects, and return the reply.
+
+        The reply holds the kind of the result ("copy", "proxy" or "error"), the result, whether it came from a
+        coroutine, and the environment's attributes. The attributes are None unless the request carried the client's
+        changes to them.
+        """
         environment, changes, was_awaited = self._objects[ENVIRONMENT], None, False
         try:
             index, operation, arguments, keywords, changes = pickle.loads(request)
@@ -104,12 +109,15 @@ class EnvironmentServer:
 
 
 def _copy_of(value: object) -> bytes | None:
-    """A function is not copied: it has to run where the state that it uses is."""
+    """Return the pickle of a value, or None if it cannot be pickled or is a callable other than a class.
+
+    A function is not copied, because it has to run in the process that holds the state that it uses.
+    """
     return None if callable(value) and not isinstance(value, type) else pickled(value)
 
 
 def live_class(address: str) -> type | None:
-    """The class of a running environment, also one defined inside a factory; None if it cannot be pickled."""
+    """Return the class of the environment at `address`, even one defined in a factory; None if it cannot be pickled."""
     _, result, _, _ = _request(address, pickle.dumps((ENVIRONMENT, "class", (), {}, None)))
     copy = pickle.loads(result)
     return None if copy is None else pickle.loads(copy)
@@ -124,7 +132,10 @@ class LiveLink:
         self._unchanged: dict[str, bytes | None] = {}  # pickled again here, as a copy's pickle may differ
 
     def request(self, index: int, operation: str, /, *arguments: object, **keywords: object) -> Any:
-        """Apply one of `_OPERATIONS` to a remote object. Raises what that raises, or EnvironmentGone."""
+        """Apply one of `_OPERATIONS` to the remote object at `index`, and return the result as a copy or a proxy.
+
+        An exception of the operation is raised here. EnvironmentGone is raised if the environment no longer runs.
+        """
         mirror = (
             self._mirror() if index == ENVIRONMENT or operation in ("__call__", "__setattr__", "__setitem__") else None
         )
@@ -163,7 +174,7 @@ class LiveLink:
 
 
 class Proxy:
-    """An object in an environment's process."""
+    """A local stand-in that forwards attribute access and calls to an object in an environment's process."""
 
     __slots__ = ("_location",)
 
@@ -199,7 +210,10 @@ def _request(address: str, request: bytes) -> tuple[str, Any, bool, dict[str, _R
 
 
 def _connection(peer: socket.socket) -> Connection:
-    """Take over a connected socket. Messages are pickles, so the other end must belong to the same user."""
+    """Turn a connected socket into a `Connection`, or raise PermissionError if the peer belongs to another user.
+
+    Messages are pickles, so the other end must be trusted.
+    """
     with peer:
         _, uid, _ = struct.unpack("iII", peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII")))
         if uid != os.geteuid():

@@ -11,7 +11,7 @@ import cloudpickle
 
 
 def attributes_of(instance: object) -> dict[str, Any]:
-    """A new dict with the attributes that are set."""
+    """Return a new dict with the instance attributes that are set, from both `__dict__` and the slots."""
     attributes = dict(_dict_of(instance))
     for name, slot in _slots_of(type(instance)).items():
         with contextlib.suppress(AttributeError):
@@ -20,7 +20,7 @@ def attributes_of(instance: object) -> dict[str, Any]:
 
 
 def set_attributes(instance: object, attributes: Mapping[str, object]) -> None:
-    """Make these the instance's only attributes."""
+    """Set the given attributes on an instance, and delete all its other instance attributes."""
     slots, in_dict = _slots_of(type(instance)), _dict_of(instance)
     for name in attributes_of(instance).keys() - attributes.keys():
         if name in slots:
@@ -54,7 +54,7 @@ class _Pickler(cloudpickle.Pickler):
 
 
 def pickled(value: object) -> bytes | None:
-    """`value` as bytes; None if it cannot be pickled or contains an object with a finalizer."""
+    """Return the pickle of `value`, or None if it cannot be pickled or contains an object with a finalizer."""
     buffer = io.BytesIO()
     try:
         _Pickler(buffer).dump(value)

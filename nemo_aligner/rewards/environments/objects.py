@@ -17,7 +17,10 @@ _LINKS: dict[int, LiveLink] = {}
 
 
 def detached_copy(kind: type, attributes: Mapping[str, object], left_out: Collection[str]) -> Any:
-    """An instance of `kind` with these attributes. Reading one that was `left_out` raises an error that says why."""
+    """Return an instance of `kind` with the given attributes, without calling its constructor.
+
+    Reading an attribute that is named in `left_out` raises an AttributeError that says why it is missing.
+    """
     needs_subclass = left_out or hasattr(kind, "__del__")
     instance: Any = object.__new__(_detached_class(kind, frozenset(left_out)) if needs_subclass else kind)
     set_attributes(instance, attributes)
@@ -25,10 +28,10 @@ def detached_copy(kind: type, attributes: Mapping[str, object], left_out: Collec
 
 
 def mirror(kind: type, address: str) -> Any:
-    """An instance of `kind` whose attributes are kept in step with those of the environment at `address`.
+    """Return an instance of `kind` whose attributes are kept in step with those of the environment at `address`.
 
     Raises:
-        EnvironmentGone: if that no longer runs.
+        EnvironmentGone: if the environment no longer runs.
     """
     instance: Any = object.__new__(_mirror_class(kind))
     _LINKS[id(instance)] = link = LiveLink(address, instance)
@@ -75,6 +78,9 @@ def _mirror_class(kind: type) -> type:
 
 
 def _subclass(kind: type, **members: object) -> type:
-    """`members` must replace the finalizer: only the real instance may release its resources."""
+    """Return a subclass of `kind` that has the same name, with `members` added.
+
+    `members` must replace the finalizer, because only the real instance may release its resources.
+    """
     names = {name: getattr(kind, name) for name in ("__module__", "__qualname__", "__doc__")}
     return type(kind.__name__, (kind,), {"__slots__": (), **names, **members})

@@ -1,4 +1,4 @@
-"""What reward functions receive of an episode's environment, which runs in another process."""
+"""The snapshot through which reward functions see an episode's environment, which runs in another process."""
 
 import pickle
 import sys
@@ -23,8 +23,8 @@ class EnvironmentState:
 
     Attributes:
         source: names the class or factory.
-        attributes: each pickled separately, since a connection or a lock cannot be.
-        left_out: the names of those that could not be pickled.
+        attributes: the instance attributes, each pickled separately, since a connection or a lock cannot be pickled.
+        left_out: the names of the attributes that could not be pickled.
         class_path: "module:name" of the instance's class; None if `source` names the class.
         final_reward: what `get_reward` returned, or why it failed; None if the environment has no reward.
         live_address: where the instance answers queries until the episode is scored; None if it is not kept alive.
@@ -53,14 +53,14 @@ class EnvironmentState:
         return getattr(self.restored(), name)
 
     def restored(self) -> Any:
-        """An object of the user's class with the attributes of the snapshot."""
+        """Return an object of the user's class with the attributes of the snapshot."""
         kind = self._class()  # first, as unpickling needs the user's modules
         return detached_copy(
             kind, {name: pickle.loads(value) for name, value in self.attributes.items()}, self.left_out
         )
 
     def for_reward(self) -> Any:
-        """A mirror of the live instance if there is one, else `restored()`."""
+        """Return the object that a reward function gets: a mirror of the live environment, or else a restored copy."""
         if self.live_address is None:
             return self.restored()
         kind = self._class()
@@ -77,7 +77,10 @@ class EnvironmentState:
 
 
 def environment_reward(environments: Sequence[EnvironmentState]) -> list[float | Failure | None]:
-    """The reward function for an environment's own `get_reward`, which its worker called when the episode ended."""
+    """Return the reward that each environment's own `get_reward` gave when its episode ended.
+
+    An entry is a `Failure` if `get_reward` failed, and None if the environment has no reward.
+    """
     rewards = [state.final_reward for state in environments]
     return [Failure("rejected", reward) if isinstance(reward, str) else reward for reward in rewards]
 

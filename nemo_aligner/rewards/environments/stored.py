@@ -29,10 +29,10 @@ def environment_as_plain(environment: EnvironmentState | Failure | None) -> Plai
 
 
 def can_be_restored(plain: Plain, source: Source | None) -> bool:
-    """Whether a saved episode can still be scored. If not, it has to be sampled again.
+    """Return whether a saved episode can still be scored. If not, it has to be sampled again.
 
-    It cannot if its reward needs the live environment, which ended with the earlier process, or if an attribute is
-    more than plain data, because unpickling it could run code.
+    It cannot if its reward needs the live environment, which ended with the earlier process, or if an attribute is more
+    than plain data, because unpickling it could run code.
 
     Args:
         source: the environment that the current run is configured with.
@@ -45,7 +45,10 @@ def can_be_restored(plain: Plain, source: Source | None) -> bool:
 
 
 def environment_from_plain(plain: Plain, source: Source | None) -> EnvironmentState | Failure | None:
-    """The saved environment, as an instance of the run's own `source`; None unless it `can_be_restored`."""
+    """Rebuild a saved environment state or failure; return None if none was saved or it cannot be restored.
+
+    The state takes its class from `source`, the environment of the current run, and not from the saved data.
+    """
     kind, fields = plain
     if fields is None or not can_be_restored(plain, source):
         return None
