@@ -17,7 +17,7 @@ _TOP_LEVEL = re.compile(r"^(?=[^\s#])", re.MULTILINE)
 
 
 def statements(code: str) -> list[ast.stmt]:
-    """The top-level statements; none if the code does not parse."""
+    """Return the top-level statements of Python code, or an empty list if the code does not parse."""
     try:
         return ast.parse(code).body
     except (SyntaxError, ValueError, MemoryError, RecursionError):
@@ -29,13 +29,17 @@ def defined_names(code: str) -> set[str]:
 
 
 def prompt_code(question: str, entry_point: str | None) -> str:
-    """The prompt, or its code block, that begins to define the entry point; empty if there is none."""
+    """Return the prompt, or its code block, that begins to define the entry point; empty if there is none."""
     candidates = [question, *(block.code for block in code_blocks(question, is_finished=True)[0])]
     return next((code for code in reversed(candidates) if entry_point in defined_names(code)), "")
 
 
 def continued(stub: str, response: str) -> str | None:
-    """The prompt's function with the response as its body; None if the response is no such continuation."""
+    """Return the prompt's code `stub` completed with the response as the body of its function.
+
+    Definitions that directly follow the function are kept, and the rest is dropped. Returns None if the response is not
+    such a continuation.
+    """
     if not stub or not _INDENTED.match(response):
         return None
     stub = stub.rstrip() + "\n"
@@ -58,7 +62,7 @@ def in_open_block(question: str, response: str) -> str | None:
 
 
 def with_asserts(tests: str) -> str:
-    """Return tests in which every statement that is only a comparison, such as `f(2) == 4`, asserts it."""
+    """Return the tests with `assert` put before every statement that is only a comparison, such as `f(2) == 4`."""
     lines = tests.encode(errors="replace").splitlines(keepends=True)  # ast counts bytes
     nodes = (node for each in statements(tests) for node in ast.walk(each))
     places = [(x.lineno - 1, x.col_offset) for x in nodes if isinstance(x, ast.Expr) and _is_comparison(x.value)]
@@ -74,7 +78,10 @@ def _is_comparison(node: ast.expr) -> bool:
 
 
 def with_helpers(code: str, stub: str, entry_point: str | None) -> str:
-    """Prepend the prompt's imports and helpers. Tests get their own copy, which a solution cannot redefine."""
+    """Return `code` with the imports and helper definitions of the prompt's code `stub` prepended.
+
+    Tests get their own copy of the helpers, which a solution cannot redefine.
+    """
     helpers = []
     for each in statements(stub):
         if isinstance(each, ast.FunctionDef) and each.name == entry_point:
@@ -85,14 +92,17 @@ def with_helpers(code: str, stub: str, entry_point: str | None) -> str:
 
 
 def with_setup(tests: str, record: Mapping) -> str:
-    """Prepend MBPP's `test_imports` and `test_setup_code`."""
+    """Return the tests with the record's MBPP columns `test_imports` and `test_setup_code` prepended."""
     imports = parsed(record.get("test_imports")) or []
     lines = [imports] if isinstance(imports, str) else imports
     return "\n".join([*lines, record.get("test_setup_code") or "", tests])
 
 
 def with_expected_name(code: str, tests: str, question: str) -> str:
-    """Give the last function the name that the tests call, if the prompt does not tell that name, as in MBPP."""
+    """Return `code` with its last function also bound to the one undefined name that the tests call.
+
+    This applies only if the prompt does not state that name, as in MBPP. Otherwise the code is returned unchanged.
+    """
     calls = (node.func for each in statements(tests) for node in ast.walk(each) if isinstance(node, ast.Call))
     missing = {call.id for call in calls if isinstance(call, ast.Name)} - {*dir(builtins), *defined_names(code)}
     functions = [each.name for each in statements(code) if isinstance(each, ast.FunctionDef)]

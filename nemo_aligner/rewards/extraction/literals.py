@@ -22,22 +22,22 @@ def without_fonts(text: str) -> str:
 
 
 def is_literal(answer: str, reference: str) -> bool:
-    """Whether both have the same tokens. Layout and the spelling of units do not matter."""
+    """Return whether an answer has the same tokens as the reference, ignoring layout and the spelling of units."""
     one, other = _answer_tokens(answer), _answer_tokens(reference)
     return bool(one) and one == other
 
 
 def ends_in_word(reference: str) -> bool:
-    """Whether a reference answer ends in a word other than a unit, so that a word alone can be its rival."""
+    """Return whether a reference answer ends in a word other than a unit, so that a mere word can compete with it."""
     last = re.search(r"(?<!\S)[^\W\d_]{2,}$", without_fonts(reference).rstrip(". "))
     return last is not None and not unit_symbol(last[0])
 
 
 def join_literals(response: str, reference: str) -> str:
-    """Write each occurrence of the reference answer as one word, so that it is read as one value in one sentence.
+    """Return the response with the tokens of each occurrence of the reference answer joined into one word by "~".
 
-    A rival in words, as in "5 km north or south", is no value and would go unnoticed. An occurrence that is hedged or
-    extended therefore stays as it is.
+    The occurrence is then read as one value in one sentence. A competing answer in words, as in "5 km north or south",
+    is not a value and would go unnoticed. An occurrence that is hedged or extended therefore stays as it is.
     """
     wanted = _answer_tokens(reference)
     if len(wanted) < 2:
@@ -57,18 +57,18 @@ def join_literals(response: str, reference: str) -> str:
 
 
 def _is_hedged(before: str, after: str) -> bool:
-    """Whether the sentence around an answer has a hedge, or the next one begins with a hedge."""
+    """Return whether the sentence around an answer has a hedge, or the next sentence begins with a hedge."""
     opening, rest = sentences(f"{before}_")[-1], first_sentence(after)  # "_" stands for the answer
     return bool(HEDGE.search(f"{opening} {rest}") or HEDGE.match(after[len(rest) :].lstrip()))
 
 
 def _answer_tokens(answer: str) -> list[str]:
-    """The tokens of a whole answer, without fonts and a final period."""
+    """Return the tokens of a whole answer, without LaTeX font commands and a final period."""
     return [token for token, _ in _tokens(without_fonts(answer).rstrip(". "))]
 
 
 def _tokens(text: str) -> list[tuple[str, tuple[int, int]]]:
-    """The tokens and their spans. A unit's name is replaced by its symbol."""
+    """Return the tokens of a text, each with its span. A unit's name is replaced by its symbol."""
     tokens = []
     for found in _TOKEN.finditer(text):
         if found.lastgroup:

@@ -76,13 +76,13 @@ class Matcher(Protocol):
     """Recognizes one type of answer: a value, a choice or a phrase."""
 
     def has_candidate(self, text: str) -> bool:
-        """Whether the text names an answer, correct or not."""
+        """Return whether the text names an answer, correct or not."""
 
     def lists_several(self, text: str) -> bool:
-        """Whether the text offers different answers as alternatives."""
+        """Return whether the text offers different answers as alternatives."""
 
     def is_correct(self, text: str) -> bool:
-        """Whether the answer that the text names is the reference answer."""
+        """Return whether the answer that the text names is the reference answer."""
 
 
 def with_plain_punctuation(text: str) -> str:
@@ -103,7 +103,7 @@ def sentences(text: str) -> list[str]:
 
 
 def asserts(sentence: str, matcher: Matcher, question: str) -> bool:
-    """Whether a sentence commits to the reference answer and to no other."""
+    """Return whether a sentence commits to the reference answer and to no other answer."""
     for separator in (CORRECTION, THEREFORE):
         sentence = _narrow(sentence, separator.split(sentence)[-1], matcher.has_candidate)
     if _RETRACTION.search(sentence) or (is_tentative(sentence) and matcher.lists_several(sentence)):
@@ -115,7 +115,9 @@ def asserts(sentence: str, matcher: Matcher, question: str) -> bool:
 
 
 def concludes(response: str, matcher: Matcher, question: str, restates: Callable[[str], bool] | None = None) -> bool:
-    """Whether the last sentence that names an answer asserts the reference answer, as do its alternatives.
+    """Return whether the last sentence of a response that names an answer asserts the reference answer.
+
+    Earlier sentences to which that sentence is an alternative must assert the reference answer too.
 
     Args:
         restates: recognizes an earlier form of the answer, such as "n = 72/2" before "n = 36".
@@ -151,7 +153,7 @@ def concludes(response: str, matcher: Matcher, question: str, restates: Callable
 
 
 def is_tentative(sentence: str) -> bool:
-    """Whether a sentence has a hedge other than "or", which is also common in explanations."""
+    """Return whether a sentence has a hedge other than "or", which is also common in explanations."""
     return any(hedge[0] != "or" for hedge in HEDGE.finditer(sentence))
 
 
@@ -165,7 +167,10 @@ def content_words(text: str) -> set[str]:
 
 
 def answering_clause(sentence: str, question: str, has_candidate: Callable[[str], object]) -> str:
-    """The clause that shares the most words with what is asked; the whole sentence if there is a tie."""
+    """Return the clause of `sentence` that names an answer and shares the most words with the question.
+
+    If there is a tie, or no clause names an answer, the whole sentence is returned.
+    """
     asked = content_words("".join(re.findall(r"(?:^|(?<=[.!?\n]))[^.!?\n]*\?", question)[-1:]) or question)
     clauses = list(filter(has_candidate, _CLAUSE_END.split(sentence)))
     shared = [len(asked & content_words(re.sub(r"\d", "", clause))) for clause in clauses]
@@ -173,7 +178,7 @@ def answering_clause(sentence: str, question: str, has_candidate: Callable[[str]
 
 
 def _answers_first(parts: list[str]) -> bool:
-    """Whether a one-word answer is followed by nothing but an explanation."""
+    """Return whether the sentences `parts` are a one-word answer followed by nothing but an explanation."""
     if not parts or " " in parts[0] or re.search("[:=#]", parts[0]):
         return False
     revisions = THEREFORE, CORRECTION, HEDGE
@@ -185,13 +190,13 @@ def _narrow(sentence: str, part: str, has_candidate: Callable[[str], bool]) -> s
 
 
 def _affirmed(sentence: str, question: str) -> str:
-    """Drop negated clauses, unless the question is negated too: "How many do not play?"."""
+    """Return a sentence without its negated clauses, unless the question is negated too: "How many do not play?"."""
     affirmed = _NEGATION.sub("", sentence)
     return sentence if affirmed != sentence and _NEGATION.search(question) else affirmed
 
 
 def _is_alternative(earlier: str, later: str) -> bool:
-    """Whether the later sentence hedges, or repeats the earlier one with another name or number."""
+    """Return whether the later sentence hedges, or repeats the earlier one with another name or number."""
     if THEREFORE.match(later) or CORRECTION.search(later) or re.search(r"\d.*=|^=", later):
         return False
     changed = set(re.findall(r"\d\S*", earlier)) - set(re.findall(r"\d\S*", later))

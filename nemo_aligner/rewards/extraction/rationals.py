@@ -10,7 +10,10 @@ _RATIONAL = re.compile(r"(-?)(?:\\[dt]?frac\{(\d+)\}\{([1-9]\d*)\}|(\d+)/([1-9]\
 
 
 def parse_decimal(text: str) -> Fraction | None:
-    """The value of a decimal number. A single point is a decimal point; a comma before three digits groups them."""
+    """Return the value of a decimal number, or None if the text is not one.
+
+    A single point is a decimal point, and a comma before three digits is a thousands separator.
+    """
     if DECIMAL.fullmatch(text):
         return Fraction(text)
     if grouped := GROUPED.fullmatch(text):
@@ -19,6 +22,6 @@ def parse_decimal(text: str) -> Fraction | None:
 
 
 def parse_rational(text: str) -> Fraction | None:
-    """The value of a fraction or a decimal number."""
+    """Return the value of a fraction (plain or LaTeX) or a decimal number, or None if the text is neither."""
     found = _RATIONAL.fullmatch(text)
     return Fraction(f"{found[1]}{found[2] or found[4]}/{found[3] or found[5]}") if found else parse_decimal(text)

@@ -17,7 +17,7 @@ _MAX_CHARACTERS = 200  # of an answer that can restate another
 
 
 def stated_label(answer: str) -> str | None:
-    """The letter, if the answer is only the label of a choice."""
+    """Return the letter of an answer that is only the label of a choice, such as "(B)"; otherwise None."""
     found = _LABEL.fullmatch(_bare(answer))
     return found[1] if found else None
 
@@ -29,7 +29,7 @@ def all_agree(
     is_correct: Callable[[str], bool],
     restates: Callable[[str], bool] | None = None,
 ) -> bool:
-    """Whether one stated answer is correct, and each other one is the same answer.
+    """Return whether one of the `stated` answers is correct, and all the others are forms of the same answer.
 
     Args:
         options: the choices' texts by label; empty if the prompt lists none.
@@ -74,7 +74,10 @@ def all_agree(
 
 
 def is_value_of(answer: str, label: str, options: Mapping[str, str]) -> bool:
-    """Whether the answer is the number of this choice and of no other, as 10 is of "$10.00" and of "10 m"."""
+    """Return whether `answer` is the numeric value of the choice `label` and of no other choice.
+
+    For example, 10 is the value of "$10.00" and of "10 m".
+    """
     if _quantity(answer)[0] is None:
         return False
     return [each for each, option in options.items() if _is_same(answer, option)] == [label]
@@ -85,7 +88,7 @@ def _labels_of(text: str, options: Mapping[str, str]) -> set[str]:
 
 
 def _is_mislabelled(answer: str, options: Mapping[str, str]) -> bool:
-    """Whether an answer such as "B (5)" has the label of one choice and the text of another."""
+    """Return whether an answer such as "B (5)" has the label of one choice and the text of another."""
     forms = _forms(answer)
     labels = {label for form in forms if (label := stated_label(form))}
     named = {label for form in forms if not stated_label(form) for label in _labels_of(form, options)}
@@ -93,7 +96,7 @@ def _is_mislabelled(answer: str, options: Mapping[str, str]) -> bool:
 
 
 def _forms(answer: str) -> list[str]:
-    """Split "(B) 42", "1/2 (0.5)" and "1/2 or 0.5" in two."""
+    """Split an answer such as "(B) 42", "1/2 (0.5)" or "1/2 or 0.5" into its two forms. Other answers stay whole."""
     found = _TWO_FORMS.fullmatch(_bare(answer)) if len(answer) <= _MAX_CHARACTERS else None
     return [form for form in found.groups() if form] if found else [answer]
 
@@ -108,7 +111,7 @@ def _is_same(one: str, other: str) -> bool:
 
 
 def _quantity(answer: str) -> tuple[Fraction | None, str]:
-    """The rational value of an answer, if it has one, and the words after the value."""
+    """Return the rational value of an answer and the unit or words after it; (None, "") if it has no such value."""
     text = _bare(answer)
     if len(text) > _MAX_CHARACTERS:
         return None, ""

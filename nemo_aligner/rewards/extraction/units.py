@@ -32,7 +32,10 @@ _IN_PARENTHESES = re.compile(r"(?<=\d )\(([A-Za-z /]{2,})\)$")  # 9 (apples)
 
 
 def split_unit(answer: str) -> tuple[str, str | None]:
-    """Return the value and its unit's symbol. A counted noun such as "apples" is dropped and has no symbol."""
+    """Split an answer into its value and its unit's symbol, which is None if it has no known unit.
+
+    A counted noun such as "apples" is dropped and has no symbol.
+    """
     if found := _IN_LATEX.fullmatch(answer):
         return found[1], unit_symbol(found[2])
     found = _IN_TEXT.fullmatch(_IN_PARENTHESES.sub(r"\1", answer))
@@ -42,7 +45,7 @@ def split_unit(answer: str) -> tuple[str, str | None]:
 
 
 def unit_symbol(unit: str) -> str | None:
-    """Return "km/h" for "kilometres per hour"; None for an unknown unit."""
+    """Return the symbol of a unit, such as "km/h" for "kilometres per hour"; None for an unknown unit."""
     unit = re.sub(r"\\[a-z]+|\\.|[{}~.]", "", unit.replace("}{", "/").replace(r"\mu", "\u03bc"))
     unit = unit.replace("\u00b2", "^2").replace("\u00b3", "^3")
     unit = _POWER_IN_WORDS.sub(lambda power: f"{power[2] or power[3]}^{2 if power[1] or power[4] else 3}", unit)

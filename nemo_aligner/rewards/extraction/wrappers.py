@@ -18,7 +18,7 @@ _FENCE = re.compile("```|~~~")
 
 
 class _Element:
-    """Tags of a name, around one line. An end string may have removed the closing tag."""
+    """Finds one-line answers within tags that match `name`. A stop string may have removed the closing tag."""
 
     def __init__(self, name: str):
         opening = rf"<{name}(?: \w+=[^<>\n]{{0,40}})?>|\[{name}\](?=.{{0,1000}}\[/)|<\|?(?:begin_of|start)_{name}\|?>"
@@ -29,7 +29,7 @@ class _Element:
         self.pattern = re.compile(rf"(?:{opening})\s{{0,9}}({line})\s{{0,9}}(?:({closing})|\Z)", re.IGNORECASE)
 
     def last_in(self, said: str) -> re.Match[str] | None:
-        """Return the last element; None if it has several lines, or if the response only mentions the tag."""
+        """Return the match of the last element in a response; None if it has several lines or only mentions the tag."""
         start = max((found.start() for found in self._opening.finditer(said)), default=None)
         last = None if start is None else self.pattern.match(said, start)
         is_mention = last and not last[2] and re.search(r"(?:\w |`)$", said[max(0, last.start() - 2) : last.start()])
@@ -42,10 +42,10 @@ _RESULT = _Element("(?:result|output|final)")  # it may also hold what a tool ha
 
 
 def unwrapped(reply: Reply, literal: str = "") -> Reply:
-    """Return a reply whose wrapped answer is in <answer> tags, or without its brackets.
+    """Return the reply with known tags around its answer replaced by <answer> tags, and brackets around it removed.
 
     Args:
-        literal: the reference or the choices. Wrappers that occur there are text.
+        literal: the reference answer or the choices. Wrappers that occur there are treated as part of the answer.
     """
     said = reply.said if _MARKED.search(reply.said) else _with_answer_tags(reply, literal)
     for opening, closing in _BRACKETS.items():
@@ -73,7 +73,10 @@ def _is_answer(element: _Element, last: re.Match[str], reply: Reply) -> bool:
 
 
 def _bracketed(opening: str, closing: str) -> re.Pattern[str]:
-    """Return a pattern for brackets around a whole line, or around all that follows a marker, but no list or JSON."""
+    """Return a pattern for brackets around a whole line, or around all the text after a marker such as "answer:".
+
+    It does not match a list or JSON.
+    """
     before = r"(?:^|(?<=<answer>)|(?<=answer is)|(?<=answer is:)|(?<=answer:))"
     within = rf"(?!/?answer>|(?-i:[a-z])>)(?:(?!, )[^\n\"'{re.escape(opening[0] + closing[-1])}]){{1,200}}"
     after = r"(?=[.* ]{0,4}(?:$|</answer>))"
@@ -81,9 +84,10 @@ def _bracketed(opening: str, closing: str) -> re.Pattern[str]:
 
 
 def code_within_tags(said: str) -> str:
-    """Return the code in <code>...</code>, [BEGIN] ... [DONE] or similar tags, of which the prompt may have the first.
+    """Return the code that a response has within <code>...</code>, [BEGIN] ... [DONE] or similar tags.
 
-    A response is returned as it is if it is code itself, or has a code block outside of the tags.
+    The opening tag may be missing, since the prompt may have written it. A response is returned as it is if it is code
+    itself, or has a code block outside of the tags.
     """
     if said.rstrip().endswith("\n[DONE]") and not _FENCE.search(said):
         return said.rstrip().removesuffix("[DONE]").rpartition("[BEGIN]")[2]
