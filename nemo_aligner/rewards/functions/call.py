@@ -37,11 +37,14 @@ _TEXT_IN_VIEW: dict[Sees, Callable[[str], str]] = {
 
 
 def load_function(source: Source, constants: dict, completions: str = "text", sees: Sees = "auto") -> "RewardFunction":
-    """Import the function that `source` names. Of a class, one instance is made with the constants, and then called.
+    """Import the reward function that `source` names, and return it together with its `Signature`.
+
+    If `source` names a class, one instance is created with the constants, and that instance is the function.
 
     Args:
         constants: arguments that are the same in every call.
-        completions, sees: the settings of these names.
+        completions: "messages" passes completions and chat prompts as plain lists of messages, as TRL does.
+        sees: which part of each response the function gets, as set by --reward-sees.
 
     Raises:
         ConfigError: one line with the key, its value and the fix.
@@ -126,7 +129,10 @@ def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Ca
 
 @functools.cache
 def _event_loop() -> asyncio.AbstractEventLoop:
-    """One for all calls, as clients that a function keeps belong to the loop in which they were first used."""
+    """Return the event loop that all calls of asynchronous reward functions share.
+
+    A client that a function keeps between calls belongs to the loop in which it was first used.
+    """
     return asyncio.new_event_loop()
 
 
@@ -135,10 +141,10 @@ def wait_for(value: Coroutine) -> Any:
 
 
 def as_list(values: Any, num_rows: int) -> Sequence:
-    """The rewards that a function returned for so many responses, unchecked.
+    """Return a reward function's result as a list or tuple of `num_rows` entries, without checking the entries.
 
     Raises:
-        ValueError: with what it returned instead; goes on behind "the reward function".
+        ValueError: if the result has another type or length. The message is worded to follow "the reward function".
     """
     if getattr(values, "ndim", None) == 1:  # a tensor, an array or a pandas Series
         values = values.tolist()
@@ -151,7 +157,7 @@ def as_list(values: Any, num_rows: int) -> Sequence:
 
 
 def _settled(value: Any) -> Any:
-    """Return a function's value once a coroutine has finished, and with the items of a generator in a list."""
+    """Return a function's final result: run a coroutine to its end, and collect an iterator's items into a list."""
     value = wait_for(value) if inspect.iscoroutine(value) else value
     return list(value) if isinstance(value, Iterator) else value
 
@@ -161,7 +167,7 @@ def _raise(error: Exception) -> Any:
 
 
 class RewardFunction(LoadedFunction):
-    """A user's function in this process.
+    """A user's reward function that is loaded and called in this process.
 
     Attributes:
         on_error: converts an exception raised for one response into that response's result. It applies only to
@@ -210,7 +216,10 @@ class RewardFunction(LoadedFunction):
         return log.beside(values)
 
     def _values(self, arguments: dict[str, Any], shared: dict[str, object], num_rows: int) -> Any:
-        """Return the function's values for these columns. The `shared` arguments are the same for every response."""
+        """Call the function on the columns in `arguments`, as a batch or once per response, and return its values.
+
+        The `shared` arguments are the same for every response.
+        """
         if not self.signature.parameters.takes_one:
             return _settled(self._invoke({**arguments, **shared}))
         values = []
@@ -258,7 +267,10 @@ class RewardFunction(LoadedFunction):
         return self.function(*by_position, **arguments)
 
     async def _gathered(self, values: list) -> list:
-        """Return the values of asynchronous calls, which wait together."""
+        """Await the coroutines among `values` concurrently, and return all results.
+
+        An exception is passed to `on_error`, whose value replaces it.
+        """
 
         async def awaited(value: Any) -> Any:
             try:

@@ -59,7 +59,7 @@ def start_processes(start: Callable[[], FunctionProcess], count: int) -> list[Fu
 
 
 def default_num_workers(target: str, has_local_model: bool) -> int:
-    """The number of processes for a reward on each rank.
+    """Return the default number of worker processes for a reward on each rank.
 
     Only built-in graders get several: a user's function may keep state or load a model. `judge` and `python_tests`
     already work concurrently within a call, and a model that samples on the CPU needs the cores itself.

@@ -1,7 +1,7 @@
 """Keeps the promise of version 0.9.0 that `"<think>" + completion` does not double the tag.
 
-A function that is given the tag gets these texts, because it may add the tag although its scores do not show that, as
-with a reward for the length of the reasoning.
+A reward function that is given the opening tag gets it in a `str` subclass that prevents the doubling. The function
+may add the tag even if its scores do not show that, as with a reward for the length of the reasoning.
 """
 
 from nemo_aligner.rewards.texts import opening_tag_of, with_parsed_turns, with_reasoning
@@ -19,7 +19,7 @@ class _TaggedText(ChatText):
 
 
 def with_single_tag(response: str) -> str:
-    """Return `with_reasoning(response)` as a text in which the operator + cannot double the prompt's opening tag."""
+    """Return a response with its reasoning, as a text where `tag + text` does not double the prompt's opening tag."""
     text, tag = with_reasoning(response), opening_tag_of(response)
     if not (tag and isinstance(text, ChatText)):
         return text

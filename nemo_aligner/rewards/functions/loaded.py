@@ -11,7 +11,7 @@ from nemo_aligner.rewards.functions.tag_warning import warn_of_uncertain_tags
 
 
 class LoadedFunction:
-    """Shows a reward function the view of each response that it has declared, or else the one that is guessed.
+    """A loaded reward function, which gets the view of each response that it has declared, or else a guessed view.
 
     Attributes:
         is_penalty: the function has a negative weight.
@@ -28,7 +28,10 @@ class LoadedFunction:
         return TagChoice(self.signature, self.is_penalty) if self.signature.leaves_tag_open else None
 
     def keep_tag_choice_in(self, folder: Path, may_save: bool) -> None:
-        """Use the guess that is saved in the folder of a run or job. With `may_save`, save later findings there."""
+        """Load the guess about the opening tag from a run's or job's folder.
+
+        With `may_save`, later findings are saved there.
+        """
         if self.tag is not None:
             self.tag.keep_in(folder, may_save)
 
@@ -44,5 +47,5 @@ class LoadedFunction:
 
 
 def tag_choices_of(functions: Sequence[LoadedFunction]) -> list[TagChoice]:
-    """Return the guesses of the functions that have one."""
+    """Return the `TagChoice` of each function for which it must be guessed whether it expects the opening tag."""
     return [function.tag for function in functions if function.tag is not None]

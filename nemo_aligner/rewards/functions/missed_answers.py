@@ -17,14 +17,20 @@ _TOKEN = re.compile(r"(?<!\w)-?\d+(?:[.,/:]\d+)*(?!\w)|[^\W_]+")
 
 @dataclass
 class MissedAnswers:
-    """Counts over all batches that one grader scores in this process."""
+    """Counts the responses that end with their reference answer but score 0, over all of a grader's batches.
+
+    The counts cover this process only.
+    """
 
     num_ending: int = 0
     num_missed: int = 0
     has_warned: bool = False
 
     def count(self, references_of: Callable[[Mapping], list[str]], rows: Iterable[tuple[str, Mapping, object]]) -> None:
-        """Count finished responses, each with its record and its reward, and warn once."""
+        """Count a batch's finished responses, and warn once if many that end with their reference have scored 0.
+
+        Each of the `rows` is a response, its prompt's record and its reward.
+        """
         example = ""
         for response, record, reward in () if self.has_warned else rows:
             if any(_ends_with(response, reference) for reference in references_of(record)):
@@ -41,6 +47,6 @@ class MissedAnswers:
 
 
 def _ends_with(response: str, reference: str) -> bool:
-    """Return whether the last words and numbers are those of the reference, whatever markup surrounds them."""
+    """Return whether a response ends with the words and numbers of the reference, whatever markup surrounds them."""
     said, wanted = (_TOKEN.findall(_TAG.sub(" ", x[-_END:]).replace("}{", "/")) for x in (response, reference))
     return bool(wanted) and said[-len(wanted) :] == wanted

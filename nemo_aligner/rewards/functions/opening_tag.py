@@ -86,7 +86,7 @@ class TagChoice:
         self._may_save, self._lock = False, threading.Lock()
 
     def keep_in(self, folder: Path, may_save: bool) -> None:
-        """Use the finding that a run's or job's folder has for this code. With `may_save`, write findings there."""
+        """Load the function's finding from a run's or job's folder. With `may_save`, write new findings there."""
         self._folder, self._may_save = folder, may_save
         self._load()
         self._note(self.finding)
@@ -101,9 +101,10 @@ class TagChoice:
         return self._signature.view_for(records) == "full"
 
     def run_trial(self, call: Call, columns: Columns) -> bool:
-        """Score made-up responses to a batch's first prompt that opens reasoning, unless there is a finding already.
+        """Find out whether the function expects the opening tag by scoring made-up responses, unless that is known.
 
-        If they fail, tie or score better without the tag, the first batch with complete responses is used as well.
+        The responses are made up for the batch's first prompt that opens the reasoning. If they fail, tie or score
+        better without the tag, the first batch with complete responses is used as well.
 
         Returns:
             Whether the function was called.
@@ -139,7 +140,10 @@ class TagChoice:
         return has_called
 
     def value_of(self, call: Call, columns: Columns) -> Any:
-        """Return the function's value for a batch, in the form that it expects. Its exception is raised."""
+        """Score a batch with or without the opening tag, as the function expects, and return the function's value.
+
+        An exception of the function is raised.
+        """
         self.run_trial(call, columns)
         if self.finding is None or not self.applies_to(columns["records"]):
             return call(columns, self._signature.view_for(columns["records"]))
@@ -166,7 +170,10 @@ class TagChoice:
         return self._tried(call, [{**example, "responses": [each]} for each in made_up])
 
     def _tried(self, call: Call, examples: Sequence[Columns]) -> Finding:
-        """Return the finding of `_compared`, unless the function doubles the tag during those calls."""
+        """Compare the scores of `examples` with and without the tag, watch for a doubled tag, and return the finding.
+
+        If the function doubles the tag, the finding is "adds", or "unclear" if the scores say that it needs the tag.
+        """
         values = []
 
         def watched(columns: Columns, view: Sees, is_watched: bool = True) -> Any:
@@ -179,7 +186,7 @@ class TagChoice:
         return finding
 
     def _compared(self, call: Call, examples: Sequence[Columns]) -> Finding:
-        """Score batches of one response each in both forms, and return what the best score of each form shows."""
+        """Score batches of one response each with and without the tag, and return the finding from the best scores."""
         tagged = [example["responses"][0] for example in examples]
         # A word takes the place of the tag, so that a reward for the length prefers neither form.
         untagged = [_extended(each, " " + "x" * (len(each.opening_tag) - 1)) for each in tagged]
@@ -201,10 +208,11 @@ class TagChoice:
         return "zeros"
 
     def _value_while_open(self, call: Call, columns: Columns) -> Any:
-        """Return the value or exception for a batch, and use the batch to settle "zeros" or "still_tied".
+        """Return the function's value or exception for a batch while the finding is still "zeros" or "still_tied".
 
-        A function may look at the tag only once a response passes some check. So the first response that scores better
-        than the trial's is compared in both forms. After "zeros", so is every batch that fails with the tag.
+        The batch is also used to settle the finding. A function may look at the tag only once a response passes some
+        check. So the first response that scores better than the trial's is compared in both forms. After "zeros", so is
+        every batch that fails with the tag.
         """
         responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
         with_tag = self._scores(value, len(responses))
@@ -266,14 +274,20 @@ class TagChoice:
         return "without"
 
     def _score(self, call: Call, example: Columns, response: Answer, form: TagForm) -> float:
-        """Return the score of a response to the prompt of a batch with one row. Raises _OutageError."""
+        """Return the score of `response` to the prompt of `example`, a batch with one row.
+
+        Raises _OutageError if the function's process or service has failed.
+        """
         own = {"responses": [response], "raw_responses": [str(response.sent)], "finished": [True]}
         if _is_outage(value := _attempt(call, {**example, **own}, form)):
             raise _OutageError
         return self._scores(value, 1)[0]
 
     def _scores(self, value: Any, count: int) -> list[float]:
-        """Return the scores in a function's value, so that higher is better. One that is no number is the lowest."""
+        """Return the `count` scores in a function's value, signed so that higher is better.
+
+        A score that is missing or not a finite number becomes -inf.
+        """
         values = value.tolist() if getattr(value, "ndim", None) == 1 else value
         if not isinstance(values, list | tuple) or len(values) != count:
             return [_NO_SCORE] * count
@@ -282,7 +296,10 @@ class TagChoice:
         return [self._sign * float(x) if isinstance(x, Real) and math.isfinite(x) else _NO_SCORE for x in numbers]
 
     def _report(self, tag: str) -> None:
-        """Log a note if the finding is certain. `warn_of_uncertain_tags` reports the others."""
+        """Record the tag's text, and log a note if the finding is certain.
+
+        `warn_of_uncertain_tags` reports the uncertain findings.
+        """
         self.tag_text = tag
         if self.has_warned:
             return
@@ -317,7 +334,10 @@ class TagChoice:
 
 
 def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
-    """Return the function's value or its exception, which may be its way to reject this form."""
+    """Score a batch in one form of the tag, and return the function's value or the exception that it raised.
+
+    An exception may be the function's way to reject that form.
+    """
     try:
         return call(columns, form)
     except (Exception, SystemExit) as error:
@@ -382,7 +402,10 @@ def _extended(response: Answer, words: str) -> Answer:
 
 
 def _edited(response: Answer, edit: Callable[[str], str], tag: str = "") -> Any:
-    """Return a response whose last turn has its reasoning block changed by `edit`, and `tag`, if given, to open it."""
+    """Return a copy of a response with `edit` applied to the reasoning block of its last turn.
+
+    If `tag` is given, it replaces the opening tag that the prompt wrote.
+    """
     answer, turns = response.source
     answer = replace(answer, block=edit(answer.block), prefill=answer.prefill and (tag or answer.prefill))
     return response_text(answer, turns and [*turns[:-1], answer])

@@ -40,12 +40,12 @@ class Parameters:
         named: the rollout columns that a parameter names.
         guessed: the entries of `rollout_columns` that follow from a singular name or a parameter's position.
         keys: the parameters that get a key of the prompts' records.
-        needed_keys: those of `keys` that have no default value.
-        keys_if_present: those of `guessed` that get the prompts' key of their name instead, if there is one.
+        needed_keys: the entries of `keys` that have no default value.
+        keys_if_present: the names in `guessed` that get the prompts' key of their name instead, if there is one.
         constants: the names of the arguments that are the same in every call.
         logs: the parameters that get one of TRL's logging functions.
         by_position: the parameters that cannot be passed by name.
-        takes_reasoning: the parameter `reasoning` has no default value but None.
+        takes_reasoning: the parameter `reasoning` has no default value, or the default None.
         takes_all: there is a `**kwargs`.
         uses_all: the function's code reads its `**kwargs`.
         takes_one: the function is called for one response at a time, as in verl.
@@ -67,7 +67,9 @@ class Parameters:
 
 
 def read_parameters(source: Source, function: Callable, constants: Collection[str], by_name: bool) -> Parameters:
-    """Return what a function's parameters ask for. `by_name` passes keywords to a function with `*args, **kwargs`.
+    """Inspect a reward function's parameters, and return which column or constant each of them gets.
+
+    With `by_name`, a function with `*args, **kwargs` is passed keyword arguments.
 
     Raises:
         ConfigError: if the function needs what it cannot be given, or does not take the responses.
@@ -82,7 +84,7 @@ def read_parameters(source: Source, function: Callable, constants: Collection[st
     _check(source, [p.name for p in named], columns, constants, takes_all)
     keys = [p for p in free if p.name not in (*columns, *TRL_LOGS)]
     unnamed = {name: column for name, column in _COMMON_NAMES.items() if column not in columns.values()}
-    # Beside another view of the responses, a parameter's place counts only if no column has its name.
+    # If the function takes another view of the responses, a parameter's position counts only if no column has its name.
     has_view = not _OTHER_VIEWS.isdisjoint(p.name for p in free)
     return Parameters(
         rollout_columns=columns | unnamed if takes_all else columns,
@@ -143,7 +145,7 @@ def _parameters(source: Source, function: Callable, by_name: bool) -> list[Param
 
 
 def _wraps_trl_function(wrapper: Callable, depth: int = 4) -> bool:
-    """Whether a decorator without `functools.wraps` holds a function that takes `completions`, which TRL names."""
+    """Return whether a decorator's wrapper without `functools.wraps` holds a function with TRL's `completions`."""
     held = inspect.getclosurevars(wrapper).nonlocals.values() if inspect.isfunction(wrapper) and depth else ()
     return any(
         "completions" in inspect.signature(each).parameters or _wraps_trl_function(each, depth - 1)
@@ -152,7 +154,7 @@ def _wraps_trl_function(wrapper: Callable, depth: int = 4) -> bool:
 
 
 def _uses(function: Callable, parameter: str) -> bool:
-    """Whether the function's code reads a parameter, or may do so."""
+    """Return whether the function's code reads a parameter, or may do so."""
     code = getattr(inspect.unwrap(function), "__code__", None) or getattr(type(function).__call__, "__code__", None)
     if code is None:
         return True
@@ -161,9 +163,10 @@ def _uses(function: Callable, parameter: str) -> bool:
 
 
 def _guess(named: list[Parameter], known: dict[str, str], constants: Collection[str]) -> dict[str, str]:
-    """The rollout columns of parameters that are not named like one: singulars, and those in the first two places.
+    """Return the guessed rollout column of each parameter that has a singular name or is one of the first two.
 
-    Functions for other trainers get everything by name, so their places mean nothing.
+    Only parameters that are not named after a column are guessed. Functions for other trainers get every argument by
+    name, so the position of their parameters counts only for names that begin with an underscore.
     """
     places: list = [parameter.name for parameter in named if parameter.kind is not Parameter.KEYWORD_ONLY][:2]
     if any(name in {**TRL_NAMES, **VERL_NAMES} for name in known):

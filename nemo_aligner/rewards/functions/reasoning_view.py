@@ -74,17 +74,21 @@ def chosen_view(setting: Sees, declared: Sees | None) -> Sees:
 
 
 def identity_suffix(view: str) -> str:
-    """Ends the description of a function that sees something else than version 0.5.0 showed it."""
+    """Return the suffix for the description of a reward function whose view differs from its view in 0.5.0."""
     return f" sees={view}"
 
 
 def _has_tag(text: bytes) -> bool:
-    """The search for the word is much faster than the pattern, and spares it most files of a large package."""
+    """Return whether the source mentions a reasoning tag."""
+    # Searching for the word is much faster than the pattern, and rules out most files of a large package.
     return b"think" in text.lower() and _TAG.search(text) is not None
 
 
 def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
-    """The function's own files, and those of the functions that it imports."""
+    """Yield the sources to search for tags: the function's own files, and the files of the functions it imports.
+
+    Source that is already in memory, and the `repr` of a partial function, are yielded as bytes.
+    """
     if source.content is not None:
         yield source.content
         return
@@ -100,7 +104,10 @@ def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
 
 
 def _without_comments(file: Path) -> bytes:
-    """The source without comments, and without strings that are statements, such as docstrings."""
+    """Return a file's source without comments and docstrings or other bare constants.
+
+    A file that does not parse is returned whole.
+    """
     try:
         with tokenize.open(file) as text:
             code = text.read()

@@ -11,7 +11,7 @@ from nemo_aligner.log import warn_once
 
 @dataclass
 class SeveralLabels:
-    """Counts over all batches that one grader scores in this process."""
+    """Looks for accepted responses that name several labels, in all batches that one grader scores in this process."""
 
     num_accepted: int = 0
     has_warned: bool = False

@@ -1,4 +1,4 @@
-"""All that is decided about a reward function when it is loaded: its identity, its arguments and what it sees."""
+"""Records what is decided about a reward function when it is loaded: its identity, its arguments and what it sees."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -73,7 +73,7 @@ class Signature:
         return self._view(self.sees, REASONING in self.noted_keys)
 
     def view_for(self, records: Iterable[Mapping]) -> Sees:
-        """Return the `view` for a batch with these records."""
+        """Return the part of each response that the function gets in a batch with these prompt records."""
         return self._view(self.sees, any(REASONING in record for record in records))
 
     @property
@@ -115,13 +115,16 @@ class Signature:
 
     @property
     def misses_reasoning(self) -> bool:
-        """Whether a user's function gets only the answer, although nobody has asked for that."""
+        """Whether a user's function gets the answer without the reasoning, although the user did not ask for that."""
         is_unasked = self.sees in UNDECIDED and self.view == "answer" and not self.reasoning_arguments
         is_users = not (self.traits.is_grader or self.passes_messages)
         return is_unasked and is_users and "responses" in self.parameters.named
 
     def flat(self, record: dict) -> dict:
-        """Return the columns of a record that the function can name. verl has some within `reward_model`."""
+        """Return the columns of a record that the function can take as arguments.
+
+        For a verl-style function, they include the entries of the nested dict `reward_model`.
+        """
         record = user_columns(record)
         nested = record.get("reward_model") if self.parameters.takes_one else None
         return {**nested, **record} if isinstance(nested, dict) else record
@@ -166,7 +169,10 @@ class Signature:
         return {*self.parameters.needed_keys} <= {*present, *NO_KEYS}
 
     def note_optional_keys(self, record: dict) -> None:
-        """Add the keys of a prompt to `optional_keys`, so that other prompts can come without them."""
+        """Add a prompt's keys to `noted_keys`, and those that the function takes but does not need to `optional_keys`.
+
+        Other prompts can then come without the optional keys.
+        """
         self.noted_keys.update(record)
         keys, takes = user_columns(record).keys(), self.parameters
         taken = keys if takes.takes_all else keys & {*takes.keys}
@@ -184,13 +190,15 @@ def check_records(
     has_others: bool = False,
     given: Collection[str] = OF_A_RUN,
 ) -> None:
-    """Refuse functions that could not score the responses to prompts. Of several, each has to apply to some of these.
+    """Raise ConfigError if the reward functions could not score the responses to the prompts in `records`.
+
+    With several rewards, a function need not apply to every prompt, but it must apply to at least one.
 
     Args:
-        functions: by what they are called in messages.
-        records: of the prompts, each with its place.
+        functions: the signatures, by the names that error messages use.
+        records: pairs of a prompt's location, for error messages, and its record.
         has_others: there are rewards of other kinds, which apply to every prompt.
-        given: see `Signature.problem_with`.
+        given: the names in `OF_A_RUN` and `OF_TOOLS` that the command can pass.
 
     Raises:
         ConfigError: one line with the function, the place and the fix.

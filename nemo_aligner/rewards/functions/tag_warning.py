@@ -25,7 +25,10 @@ _UNCERTAIN = {
 
 
 def warn_of_uncertain_tags(choices: Iterable[TagChoice]) -> None:
-    """Log one warning, with the lines to paste, for the uncertain choices that no earlier warning has named."""
+    """Log one warning that names the reward functions for which it is uncertain whether they expect the opening tag.
+
+    The warning has `reward_sees` declarations to paste. Functions that an earlier warning has named are left out.
+    """
     uncertain = [(each, _UNCERTAIN[str(each.finding)]) for each in choices if each.finding in _UNCERTAIN]
     uncertain = [(each, outcome) for each, outcome in uncertain if each.tag_text and not each.has_warned]
     if not uncertain:
