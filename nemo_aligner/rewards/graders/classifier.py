@@ -20,7 +20,7 @@ _BATCH_TOKENS_ON_CPU, BATCH_TOKENS = 384, 8192
 
 @dataclass(frozen=True)
 class RewardModel(Grader):
-    """The logit that a sequence classifier gives a prompt and its answer, without the reasoning.
+    """Scores a prompt and its answer, without the reasoning, with the logit of a sequence classifier.
 
     It has its own tokenizer, so it scores the responses of any model; see `ModelInputs` and `InputOptions`.
     """
@@ -39,13 +39,16 @@ class RewardModel(Grader):
     base_model: str | None = Field(None, description="for an adapter, in place of the model that it names")
 
     def __post_init__(self) -> None:
-        """Loads the model, so that a wrong name is found before anything is sampled."""
+        """Load the model, so that a wrong name is found before anything is sampled."""
         _ = self._output, self._inputs, self._can_pad
         if self._model.device.type == "cuda":
             self._reserve_memory()
 
     def _reserve_memory(self) -> None:
-        """Score a full batch. torch keeps the memory, which the policy's KV cache would otherwise take first."""
+        """Reserve GPU memory by scoring a full batch.
+
+        torch keeps the memory, which the policy's KV cache would otherwise take first.
+        """
         text = "word " * 100
         self.rewards_of([(None, text, text)] * (self._tokens_per_batch // 200 + 1))
 
@@ -54,7 +57,7 @@ class RewardModel(Grader):
         return self.batch_tokens or (_BATCH_TOKENS_ON_CPU if self._model.device.type == "cpu" else BATCH_TOKENS)
 
     def __call__(self, prompts: Sequence[str], responses: Sequence[str], records: Sequence[Mapping]) -> list:
-        """As `rewards_of`."""
+        """Return the model's reward for each response, or a ValueError that says why it cannot be scored."""
         return self.rewards_of(zip(map(whole_chat, prompts, responses, records), prompts, responses, strict=True))
 
     @property
@@ -68,7 +71,7 @@ class RewardModel(Grader):
         return f"{self._files.origin}{self._inputs.in_words}; the reward is {chosen}"
 
     def rewards_of(self, texts: Iterable[tuple[Chat | None, str, str]]) -> list[float | ValueError]:
-        """For each tuple of arguments of `ModelInputs.encode`, the reward, or an error that says why there is none."""
+        """Return the reward for each (chat, prompt, answer) tuple, or a ValueError that says why there is none."""
         rewards: dict[int, float | ValueError] = {}
         inputs: dict[int, Encoding] = {}
         for row, text in enumerate(texts):
@@ -85,7 +88,10 @@ class RewardModel(Grader):
         return [rewards[row] for row in range(len(rewards))]
 
     def _batchable(self, inputs: Mapping[int, Encoding]) -> Iterable[list[int]]:
-        """Rows that may share a batch, longest first. BART and T5 need the same number of EOS tokens in each."""
+        """Return groups of indices of the inputs that may share a batch, with the longest input first in each group.
+
+        BART and T5 need the same number of EOS tokens in every sequence of a batch.
+        """
         groups: dict[int, list[int]] = defaultdict(list)
         counts_ends = getattr(self._model.config, "is_encoder_decoder", False)
         for row in sorted(inputs, key=lambda row: -len(inputs[row]["input_ids"])):
@@ -93,7 +99,10 @@ class RewardModel(Grader):
         return groups.values()
 
     def _score(self, inputs: list[Encoding]) -> list[float]:
-        """In two halves if the GPU has no room for all."""
+        """Return the chosen logit for each encoded input.
+
+        If the GPU runs out of memory, the batch is scored in two halves.
+        """
         import torch
 
         batch = self._tokenizer.pad(
@@ -109,7 +118,10 @@ class RewardModel(Grader):
 
     @functools.cached_property
     def _can_pad(self) -> bool:
-        """A decoder finds the last token of a row by the pad token of its config. Some models read the padding."""
+        """Whether inputs of different lengths can be padded into one batch without changing their scores.
+
+        A decoder finds the last token of a sequence by the pad token of its config, and some models read the padding.
+        """
         short, long = (dict(self._tokenizer("Hello" + " there" * count)) for count in (0, 4))
         (alone,), pad_id = self._score([short]), self._tokenizer.pad_token_id
         if pad_id is None or pad_id != getattr(self._model.config.get_text_config(), "pad_token_id", None):

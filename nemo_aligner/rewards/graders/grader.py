@@ -1,4 +1,4 @@
-"""What the rewards of this folder have in common."""
+"""The base class of the built-in graders."""
 
 from collections.abc import Mapping
 from typing import Any, ClassVar

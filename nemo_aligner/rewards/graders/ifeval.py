@@ -14,7 +14,7 @@ _SENTENCE_END = re.compile(rf"[.!?]{_ABBREVIATION}[\"')\]]*(?:\s+|(?=\*))")
 
 
 def instruction_checks(record: Mapping) -> list[Callable[[str], object]]:
-    """One predicate on the response for each entry of `instruction_id_list`, with its entry of `kwargs`.
+    """Return a predicate on the response for each entry of a record's `instruction_id_list`, bound to its `kwargs`.
 
     Raises:
         ValueError: an instruction is unknown, or its arguments do not fit.
@@ -57,7 +57,7 @@ def _is_in_language(text: str, language: str) -> bool:
 
 
 def _divided(text: str, divider: str) -> list[str]:
-    """The parts between dividers; none if a part in the middle is empty."""
+    """Return the non-empty parts of a text between dividers; an empty list if a part in the middle is empty."""
     parts = [part.strip() for part in text.split(divider)]
     return list(filter(None, parts)) if all(parts[1:-1]) else []
 

@@ -90,7 +90,10 @@ class ToolCalls(Grader):
 
 
 def _is_value(reply: Reply, whole: str, answer: object) -> float:
-    """Score a response. `whole` is its text with any reasoning, whose tags may be only a part of a JSON string."""
+    """Return 1 if a finished reply is the JSON value of the reference `answer`, and 0 otherwise.
+
+    `whole` is the response with any reasoning. It is used if the reasoning tags may be just a part of a JSON string.
+    """
     reference = _reference_value(answer)
     text = whole if "think>" in as_json(reference) and whole.lstrip()[:1] in ("{", "[") else reply.said
     return float(reply.is_finished and _has_value(text, reference))

@@ -18,11 +18,11 @@ Value = TypeVar("Value")
 
 
 class JudgeRequests:
-    """Makes one attempt at each request; the reward's worker retries those that fail for the moment.
+    """Sends an LLM judge's requests, with one attempt each; the reward's worker retries temporary failures.
 
     Args:
         options: the fields of every request.
-        num_requests: how many may be in flight.
+        num_requests: the maximum number of concurrent requests.
         token_budget: the prompt and completion tokens after which no more requests are sent.
         usage: the token counts to add to, if several judges share the budget.
     """
@@ -76,11 +76,13 @@ class JudgeRequests:
         return list(map(_postponed, values)) if is_paid else values
 
     async def ask(self, chat: list[dict], key: Hashable, fields: Mapping[str, Any] | None = None) -> Any:
-        """Return the first choice of the reply. Raises RequestFailed.
+        """Send one chat request, and return the first choice of the reply.
+
+        Raises RequestFailed if the request fails or the token budget is spent.
 
         Args:
             key: identifies the request across calls.
-            fields: those of this request alone; see `RequestForm.request`.
+            fields: the fields of this request alone; see `RequestForm.request`.
         """
         if self._service.usage.total() >= (self._token_budget or math.inf):
             spent = f"has spent its token_budget={self._token_budget} (each run of the command gets a new one)"
@@ -96,6 +98,9 @@ class JudgeRequests:
 
 
 def _postponed(value: Any) -> Any:
-    """Turn an "error" failure into a "lost" one, which leaves the response to be scored by the next start."""
+    """Turn an "error" failure into a "lost" one, and return any other value unchanged.
+
+    A lost response is scored when the command is started again.
+    """
     is_error = isinstance(value, RequestFailed) and value.failure.kind == "error"
     return RequestFailed(replace(value.failure, kind="lost")) if is_error else value

@@ -43,7 +43,7 @@ class LabelAwareGrader(Grader):
 
 @dataclass(frozen=True)
 class Label(LabelAwareGrader):
-    """1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
+    """Scores 1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
 
     The reference is the prompt's `answer`; a prompt without one has it in the column `label` (case-insensitive).
     A truncated response gets 0.
@@ -110,12 +110,12 @@ def _reference(record: Mapping[str, Any]) -> object:
 def deciding_text(said: str, labels: LabelSet) -> str:
     """Return the part of a response from which its label is read.
 
-    That is the first of these that it has:
+    That is the first of the following that the response has:
 
     - a marked answer, as in "The answer is spam";
     - a last sentence that concludes with a label, as in "So it is spam.";
     - without hedges, the labels that stand alone as a line, a sentence or a field's value, as in "Category: spam";
-    - all of it.
+    - the whole response.
     """
     if labels.bare_label(said):
         return said
@@ -145,7 +145,10 @@ def competes(rival: str, own: Collection[str], said: str, labels: LabelSet) -> b
 
 
 def _contexts(sentence: str, labels: LabelSet) -> Iterator[tuple[str, tuple[str, str]]]:
-    """Yield each label of a sentence with the sentence's other words, and with those that follow it in its clause."""
+    """Yield each label that a sentence mentions, with its context.
+
+    The context is a pair: the sentence's words other than labels, and the words that follow the label in its clause.
+    """
     mentions = list(labels.mentions(sentence))
     edges = [0, *(edge for _, span in mentions for edge in span), len(sentence)]
     between = [sentence[start:end] for start, end in zip(edges[::2], edges[1::2], strict=True)]

@@ -23,7 +23,7 @@ from nemo_aligner.rewards.graders.maths import judge_math
 from nemo_aligner.rewards.graders.texts import ExactMatch, judge_choice
 
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
-_MAX_VALUES = 12  # that are tried for one response, from its end
+_MAX_VALUES = 12  # values that are tried for one response, from its end
 _LABEL = re.compile("[A-Z]")
 _NUMBERED_NAME = re.compile(r"[A-Z][a-z]+ \d+")  # Apollo 11
 # Words before an unmarked answer that are no part of it. Those of the last line count only before a number.
@@ -38,7 +38,7 @@ _LEADING_LABEL = re.compile(r"(?:[Oo]ption |[Cc]hoice )?\(?([A-J])(?:[).:,](?!\w
 
 @dataclass(frozen=True)
 class MajorityVote(LabelAwareGrader):
-    """1 if a response gives the answer that most responses to its prompt give, otherwise 0.
+    """Scores 1 if a response gives the answer that most responses to its prompt give, and 0 otherwise.
 
     A response votes for the reference answer with which `MultipleChoice` or `MathAnswer` would accept it. Equal values,
     such as 0.5 and 1/2, vote together. Truncated responses do not vote. If two answers tie, or the winner has fewer
@@ -89,7 +89,10 @@ class MajorityVote(LabelAwareGrader):
         return bool(self._exact_match.judge(reply, answer)) if is_label else _gives(reply, answer)
 
     def _winners(self, group: Sequence[tuple[Reply, str]]) -> list[int]:
-        """The indices of the replies that give the majority answer."""
+        """Return the indices of the replies that give the majority answer; an empty list if no answer wins.
+
+        `group` has each reply to one prompt with the answer that it votes for.
+        """
         votes: dict[str, list[int]] = {}
         # Longer answers first: a bare 5 equals both 5 km and 5 kg, which must stay apart.
         for index, (_, answer) in sorted(enumerate(group), key=lambda each: (-len(each[1][1]), each[1][1])):
@@ -112,13 +115,16 @@ def _prompt_key(record: Mapping, prompt: str) -> str:
 
 
 def _answer_of(reply: Reply) -> str:
-    """The first candidate that a grader accepts the reply for; empty if there is none."""
+    """Return the first candidate answer of a reply with which, as the reference, a grader would accept that reply.
+
+    Returns an empty string if there is none, or if the reply is truncated.
+    """
     candidates = dict.fromkeys(filter(None, _candidates(reply))) if reply.is_finished else {}
     return next((each for each in candidates if _gives(reply, each)), "")
 
 
 def _candidates(reply: Reply) -> Iterator[str]:
-    """Labels of choices, then the marked answer, then values from the end of the response."""
+    """Yield a reply's possible answers: labels of choices, then the marked answer, then values from last to first."""
     stated = [" ".join(plain(each).split()).strip(" .!") for each in stated_answers(reply.said)]
     unmarked = plain(reply.said).strip(" .!")
     bare = _without_lead_in(unmarked)

@@ -22,7 +22,7 @@ _DEFAULT_NAME = "reward_model"
 
 @dataclass(frozen=True)
 class RewardServer(Grader):
-    """The reward from `megatron-rs serve`, or from a reward server of NeMo-Aligner."""
+    """Gets rewards over HTTP from `megatron-rs serve`, or from a reward server of NeMo-Aligner."""
 
     reward_if_right = None
 
@@ -46,7 +46,10 @@ class RewardServer(Grader):
     def __call__(
         self, prompts: Sequence[str], responses: Sequence[str], records: Sequence[Mapping], finished: Sequence[bool]
     ) -> list:
-        """Makes one attempt; the reward worker's retry policy handles its errors."""
+        """Send a batch to the server, and return each response's score with its details, or its `Failure`.
+
+        Only one attempt is made; the reward worker's retry policy handles errors.
+        """
         texts = list(map(_texts, prompts, responses, records))
         is_function = "records" in self._inputs  # whose sentences are responses without prompts
         request = {
@@ -96,7 +99,10 @@ def _texts(prompt: str, response: str, record: Mapping) -> dict[str, Any]:
 
 
 def _joined(texts: Mapping) -> str:
-    """For a server that applies no chat template: the prompt as the policy read it, if that is known."""
+    """Return the prompt and the answer as one text, for a server that applies no chat template.
+
+    The prompt is the text that the policy read, if that is known. Otherwise the chat's messages are joined.
+    """
     prompt, chat = texts["prompt"], texts["chat"]
     is_rendered = chat is None or all(prompt != each["content"] for each in chat)
     return prompt + texts["answer"] if is_rendered else "\n\n".join(each["content"] for each in chat)
@@ -107,7 +113,7 @@ def _column(texts: Sequence[str]) -> np.ndarray:
 
 
 def _value(reward: float, note: Mapping) -> object:
-    """As a reward function returns it; see `Scores.notes`."""
+    """Convert a server's reward and its note (see `Scores.notes`) into a dict of score and details, or a `Failure`."""
     if note.keys() & {"lost", "unjudged"}:
         return Failure("lost", note["lost"]) if "lost" in note else Failure("rejected", note["unjudged"])
     return {**note.get("details", {}), "score": None if np.isnan(reward) else reward}
