@@ -1,1 +1,1 @@
-"""The graders of OpenAI's reinforcement fine-tuning, as they were saved. `reward.py` has the reward that runs them."""
+"""Runs graders that were saved from OpenAI's reinforcement fine-tuning. The reward itself is in `reward.py`."""

@@ -21,7 +21,7 @@ _ALLOWED = f"use numbers, the parts' names, + - * / ^, parentheses and {', '.joi
 
 
 class Formula:
-    """`calculate_output`, ready to be computed.
+    """The parsed formula `calculate_output` of a multi grader. Calling it with the parts' scores computes the total.
 
     Args:
         names: for each name that the formula may use, the key of its score.

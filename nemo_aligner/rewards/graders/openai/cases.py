@@ -23,14 +23,14 @@ class Case(NamedTuple):
 
 @dataclass(frozen=True)
 class Grade:
-    """A part's result for one response.
+    """The result of one part of a grader for one response.
 
     Attributes:
         score: None if the part has failed.
         error: why it has failed.
-        cause: of a Python grader's error. "answer": an unexpected answer may have caused it. "code": it looks like a
-            mistake, such as a NameError. "type": a TypeError or AttributeError, which can be either. "sandbox": the
-            code has tried something that is forbidden.
+        cause: the likely cause of a Python grader's error. "answer": an unexpected answer may have caused it. "code":
+            it looks like a mistake, such as a NameError. "type": a TypeError or AttributeError, which can be either.
+            "sandbox": the code has tried something that is forbidden.
         missing: in a dry run, the path of the key on which Python code has failed, from "sample" or "item".
     """
 
@@ -43,8 +43,8 @@ class Grade:
 def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:
     """Return OpenAI's `sample` for an entry of a reward's `responses`. It has `output_json` only if the text is JSON.
 
-    Of an episode, the text is that of the last turn, and `output_tools` has the calls of all turns.
-    For `references`, see `_spelled_like`.
+    For a multi-turn episode, `output_text` is the text of the last turn, and `output_tools` has the calls of all turns.
+    The JSON arguments of tool calls are formatted to match the texts in `references`.
     """
     turns = assistant_turns(response)
     text = turns[-1]["content"] if turns and turns[-1].get("tool_calls") else str(response)

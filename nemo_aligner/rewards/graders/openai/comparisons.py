@@ -53,17 +53,20 @@ class Comparison(Part):
 
 
 def _words(text: str) -> list[str]:
-    """Split a text as rouge-score does, but keep the letters outside ASCII, which that library drops."""
+    """Split a text into lowercase words as rouge-score does, but keep the non-ASCII letters that it drops."""
     return _WORD.findall(text.lower())
 
 
 def _plain(text: str) -> str:
-    """Normalize a text as rapidfuzz's `default_process` does, but keep Unicode combining marks, which it drops."""
+    """Return a text in lower case and stripped, with spaces in place of all but letters, digits and combining marks.
+
+    This is rapidfuzz's `default_process`, except that rapidfuzz drops Unicode combining marks.
+    """
     return _NO_LETTER.sub(" ", text).lower().strip()
 
 
 def _similarity(metric: str) -> _Measure:
-    """Import the library of a metric, and return its measure, from 0 to 1."""
+    """Import a metric's library, and return a function that scores a text against a reference, from 0 to 1."""
     if metric == "fuzzy_match":
         from rapidfuzz import fuzz
 

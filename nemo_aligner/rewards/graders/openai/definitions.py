@@ -18,7 +18,7 @@ _WITHOUT_EFFECT = ("type", "image_tag", "response_format")
 
 @dataclass(frozen=True, kw_only=True)
 class Definition(OpenSection):
-    """The keys that all types have. `invalid_grade` is the score of a response on which the grader fails."""
+    """The keys that all grader types have. `invalid_grade` is the score of a response on which the grader fails."""
 
     name: str = ""
     invalid_grade: float | None = None
@@ -84,7 +84,7 @@ _KINDS: dict[str, type[Definition]] = {
 
 
 def read_definition(grader: object, path: str = "grader") -> Definition:
-    """Check a grader's keys, and return them as the class of its type. `path` is its place, for messages.
+    """Validate a saved grader, and return it as the `Definition` of its type. `path` names it in error messages.
 
     Raises:
         ConfigError: for a missing or wrong key, and for the graders that cannot run here.
@@ -118,7 +118,7 @@ def parts_of(multi: Multi) -> dict[str, Any]:
 
 
 def unused_keys(grader: Mapping[str, Any], definition: Definition) -> Iterator[str]:
-    """Yield, in words, the keys of a grader that its type does not use."""
+    """Yield a description, for a warning, of each key of a saved grader that its type does not use."""
     known = [*vars(definition), *_WITHOUT_EFFECT]
     for key in (key for key in grader if key not in known):
         if key == "pass_threshold":

@@ -15,7 +15,7 @@ from nemo_aligner.rewards.graders.openai.made_up import allows_path, samples_for
 from nemo_aligner.rewards.graders.openai.python_graders import PythonCode
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Variable
 
-Items = Sequence[tuple[str, dict[str, Any]]]  # rows, each with its place
+Items = Sequence[tuple[str, dict[str, Any]]]  # dataset rows, each after its location for messages
 _MOST_SHAPES = 3  # rows with different columns on which Python code is tried
 _HIDES_FAILURE = (
     "it gives a made-up answer a higher score if sample has OpenAI's empty fields, such as output_json, but gets them "
@@ -50,7 +50,10 @@ def check_variables(variables: Iterable[Variable], items: Items, schema: str) ->
 
 
 def _check_fields(fields: Iterable[Variable], items: Items) -> Iterator[str]:
-    """Check the fields that Python code names. A missing one is only a warning, since that code may never run."""
+    """Yield warnings about the fields that a Python grader reads but that `sample` or all the rows lack.
+
+    A missing field is only a warning, since the code that reads it may never run.
+    """
     for field in dict.fromkeys(fields):
         if field.namespace == "sample" and field.path[0] not in (*SAMPLE_KEYS, *EMPTY_KEYS):
             yield f"it reads {field.name}, but sample has only {', '.join(SAMPLE_KEYS)}"
@@ -107,7 +110,7 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
 
 
 async def _gains_from_empty_fields(code: PythonCode, cases: Sequence[Case], grades: Sequence[Grade]) -> bool:
-    """Return whether a Python grader scores a case higher `with_empty_fields` than it has in `grades`."""
+    """Return whether adding OpenAI's empty fields to the sample raises any case's score above its entry in `grades`."""
     for case, first in zip(cases, grades, strict=True):
         second = await code.run(with_empty_fields(case), is_dry_run=True)
         second_score = second.score if isinstance(second, Grade) else None

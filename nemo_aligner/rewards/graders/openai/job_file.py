@@ -30,7 +30,7 @@ class JobFile:
     Attributes:
         grader: its definition, without keys that are null.
         response_format: as saved beside the grader; None if there is none.
-        unused: the job's settings that have no effect here, in words.
+        unused: descriptions of the job's settings that have no effect here.
     """
 
     grader: Mapping[str, Any]
@@ -59,7 +59,9 @@ def is_grader_file(target: str) -> bool:
 
 
 def read_job(path: str) -> JobFile:
-    """Read a grader, an object with the key `grader`, or a job. A Python file is the `source` of a grader.
+    """Read a file that holds a grader, an object with the key `grader`, or a fine-tuning job.
+
+    A Python file becomes the `source` of a Python grader.
 
     Raises:
         ConfigError: if the file cannot be read, or does not have exactly one grader.
@@ -126,7 +128,7 @@ def _unused(sections: list[dict]) -> Iterator[str]:
 
 
 def _objects(value: object, depth: int = 8) -> Iterator[dict]:
-    """Yield the objects in a value, down to this depth, since a YAML alias can make one contain itself."""
+    """Yield the dicts in a nested value, down to `depth` levels, since a YAML alias can make a dict contain itself."""
     if isinstance(value, dict):
         yield value
     for inner in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():

@@ -15,7 +15,11 @@ _OF_TYPE = {"string": "1", "integer": 1, "number": 1, "boolean": True, "null": N
 
 
 def samples_for(item: Mapping[str, Any], schema: str) -> Iterator[dict[str, Any]]:
-    """Yield samples that a grader has a good chance to accept: the row's own values, and a document of the schema."""
+    """Yield made-up values of `sample` that a grader has a good chance to accept for the dataset row `item`.
+
+    They hold the row's own values, fixed texts, an example of the JSON schema if there is one, and a call of the row's
+    first tool if it has tools.
+    """
     columns = {key: value for key, value in item.items() if key not in ("messages", "tools")}
     texts = [*map(as_text, [*columns.values()][:_MOST_COLUMNS]), as_text(columns), "1", "This is a made-up answer."]
     if schema:
@@ -30,7 +34,7 @@ def samples_for(item: Mapping[str, Any], schema: str) -> Iterator[dict[str, Any]
 
 
 def allows_path(schema: str, path: Sequence[str | int]) -> bool:
-    """Return False if the schema forbids one of the keys of a path, so that no valid answer has a value there."""
+    """Return whether a JSON schema allows every key of `path`. If it does not, no valid answer has a value there."""
     part = whole = json.loads(schema)
     for step in path:
         part = _resolved(part, whole)
@@ -42,7 +46,10 @@ def allows_path(schema: str, path: Sequence[str | int]) -> bool:
 
 
 def _example(part: object, whole: object, depth: int = 0) -> object:
-    """Return a value with all the keys that a part of a schema lists. It need not satisfy limits or patterns."""
+    """Return an example value for `part` of the JSON schema `whole`. It need not satisfy limits or patterns.
+
+    An object gets all the keys that the schema lists.
+    """
     part = _resolved(part, whole)
     if "const" in part or part.get("enum"):
         return part["const"] if "const" in part else part["enum"][0]

@@ -85,9 +85,10 @@ class ModelGrader(Part):
         return Grade(score, "" if score is not None else f"the model's reply has no {wanted}: {quoted(text, 100)}")
 
     async def _ask(self, chat: list[dict], key: tuple[str, ...]) -> Any:
-        """Return the reply to a chat, with a higher length limit after each reply that is cut off.
+        """Return the model's reply to a chat, and retry with a higher token limit whenever a reply is truncated.
 
-        A lower limit is skipped once it has cut off four replies, and more than a quarter. Raises RequestFailed.
+        A lower limit is skipped once it has truncated at least four replies, and more than a quarter of its replies.
+        Raises RequestFailed if a request fails.
         """
         for limit in (limit for limit in self._limits if limit > self._too_low.get(key, 0)):
             is_last = limit == self._limits[-1]
@@ -131,7 +132,10 @@ def _content(content: object) -> str:
 
 
 def _limits(definition: ModelDefinition) -> list[int]:
-    """Return the length limits to try, in ascending order up to the grader's own. Raises ValueError for a wrong one."""
+    """Return the token limits to try, in ascending order up to the grader's own limit.
+
+    Raises ValueError if the grader's limit is not a positive integer.
+    """
     params = definition.sampling_params
     limit = next((params[key] for key in _LIMITS if key in params), _MAX_TOKENS)
     if not isinstance(limit, int) or limit < 1:
@@ -140,7 +144,10 @@ def _limits(definition: ModelDefinition) -> list[int]:
 
 
 def _request_options(definition: ModelDefinition, limit: int, extra_body: Mapping[str, Any]) -> dict[str, Option]:
-    """Return the fields of each request. The grader's own are left out, with a warning, if the server rejects them."""
+    """Return the fields that are sent with each request to the grader's model.
+
+    The fields that come from the grader's definition are left out, with a warning, if the server rejects them.
+    """
     fields = {key: value for key, value in definition.sampling_params.items() if key not in _LIMITS}
     fields["response_format"] = _reply_format(definition)
     return {
@@ -151,7 +158,7 @@ def _request_options(definition: ModelDefinition, limit: int, extra_body: Mappin
 
 
 def _reply_format(definition: ModelDefinition) -> dict[str, Any]:
-    """Return the structured output that OpenAI asks of a grader's model: steps of reasoning, and then a result."""
+    """Return the `response_format` that OpenAI asks of a grader's model: steps of reasoning, and then a result."""
 
     def strict_object(**properties: object) -> dict[str, Any]:
         return {"type": "object", "properties": properties, "required": [*properties], "additionalProperties": False}

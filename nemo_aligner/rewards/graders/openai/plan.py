@@ -19,7 +19,7 @@ _OTHER_SCORES = (0.0, 1.0, 1e6)  # a Python grader declares no range, and publis
 
 
 class Part:
-    """A grader of any type but `multi`.
+    """The base class of a grader of any type but `multi`, which scores alone or as one part of a multi grader.
 
     Attributes:
         templates: its texts with variables.
@@ -36,11 +36,11 @@ class Part:
 
 @dataclass(frozen=True)
 class Plan:
-    """How a response's score is computed.
+    """The parts of a grader, and the formula that combines their scores into a response's score.
 
     Attributes:
         parts: by name. Any grader but `multi` is a single part with the name "".
-        invalid_grades: those of the parts that have one, and under "" that of the whole grader.
+        invalid_grades: the `invalid_grade` of each part that has one, by name; the whole grader's is under "".
         unused: the keys of the file that have no effect, in words.
     """
 
@@ -55,7 +55,10 @@ class Plan:
         return {name: f"{name}_part" if name in _RESERVED else name for name in self.parts if name}
 
     def value(self, grades: Mapping[str, Grade | Exception]) -> dict[str, Any] | Exception:
-        """Return a response's score with its details, as a reward function does, or the failure of a service."""
+        """Combine the parts' grades into a dict with a response's score and details, as a reward function returns it.
+
+        If a part's result is an exception, which is the failure of a service, that exception is returned instead.
+        """
         scores, errors = {}, dict[str, str]()
         for name, grade in grades.items():
             if isinstance(grade, Exception):
@@ -89,7 +92,7 @@ class Plan:
         return min(total, 0.0) if failed and any(other < total for other in self._varied(scores, failed)) else total
 
     def _varied(self, scores: Mapping[str, float], failed: Collection[str]) -> Iterator[float]:
-        """Yield the totals for other scores of the failed parts."""
+        """Yield the totals that the formula would give if the failed parts had other scores."""
         assert self.formula is not None
         names = sorted(failed)[:_MOST_VARIED]
         for values in product(_OTHER_SCORES, repeat=len(names)):

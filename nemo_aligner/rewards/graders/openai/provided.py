@@ -35,7 +35,10 @@ _CORPORA = {
 
 
 def provided_imports(tree: ast.AST) -> Iterator[str]:
-    """Yield the modules of OpenAI's packages that code imports, also within a function or a `try` block."""
+    """Yield the modules that the code imports from packages that OpenAI provides.
+
+    Imports within a function or a `try` block count too.
+    """
     for node in ast.walk(tree):
         names = [alias.name for alias in node.names] if isinstance(node, (ast.Import, ast.ImportFrom)) else []
         if isinstance(node, ast.ImportFrom):  # a name may be a submodule

@@ -32,14 +32,14 @@ from nemo_aligner.workers.failure import failed
 
 
 class PythonCode(Part):
-    """A function `grade(sample, item)`.
+    """The base class of the graders that call a Python function `grade(sample, item)`.
 
     Args:
-        source: that of the file which defines it.
+        source: the source code of the file that defines the function.
 
     Attributes:
-        fields: those of `sample` and `item` that the function names.
-        warnings: about the packages and corpora that it lacks.
+        fields: the fields of `sample` and `item` that the function names.
+        warnings: messages about the packages and corpora that the code uses but that are not installed.
     """
 
     fields: list[Variable]
@@ -49,11 +49,17 @@ class PythonCode(Part):
         self.reads_empty_fields = any(key in source for key in (*EMPTY_KEYS, "tool_calls", "refusal"))
 
     async def run(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
-        """Call the code once. A dry run watches for missing keys. Calls with different `slot`s may overlap."""
+        """Call `grade` once on a case, and return its grade, or the exception of a temporary failure.
+
+        A dry run watches for missing keys. Calls with different values of `slot` may run concurrently.
+        """
         raise NotImplementedError
 
     async def graded(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
-        """Call the code. If it fails, and may have read an empty field, call it again `with_empty_fields`."""
+        """Call `grade` on a case, and return its grade, or the exception of a temporary failure.
+
+        If the code fails and may have read one of OpenAI's empty fields, it is called again with those fields added.
+        """
         grade = await self.run(case, is_dry_run, slot)
         if isinstance(grade, Exception) or grade.score is not None or not self.reads_empty_fields:
             return grade

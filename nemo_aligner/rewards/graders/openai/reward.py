@@ -53,11 +53,17 @@ class OpenAIGrader(Grader):
 
     @functools.cached_property
     def _postponed(self) -> dict[str, dict[str, Grade | Exception]]:
-        """Return the finished parts of responses that will be retried for another part. They may have been paid for."""
+        """The finished grades, by case, of the responses that will be retried because another part has failed.
+
+        They are kept because they may have been paid for.
+        """
         return {}
 
     def _case(self, response: str, item: dict[str, Any]) -> Case:
-        """Return the grader's arguments for a response. Its tool calls are spelled like the row's or grader's texts."""
+        """Return the grader's arguments `sample` and `item` for a response.
+
+        The JSON arguments of its tool calls are formatted to match the texts in the row and in the grader's templates.
+        """
         if not any(turn.get("tool_calls") for turn in assistant_turns(response)):
             return Case(sample_of(response), item)
         references = list(_texts_in([item[key] for key in item if key not in ("messages", "tools")]))
@@ -96,10 +102,10 @@ class OpenAIGrader(Grader):
         return [x for part in self.plan.parts.values() for template in part.templates for x in template.variables]
 
     async def try_on(self, records: Sequence[tuple[str, Mapping]], schema: str) -> list[str]:
-        """Check the grader against prompts' records, each with its place, and return warnings.
+        """Check in a dry run whether the grader can score responses to the given prompts, and return warnings.
 
         Args:
-            records: may be empty, for a server.
+            records: pairs of a prompt's location, for messages, and its record. A server may pass none.
             schema: the JSON Schema of the response format; "" without one.
 
         Raises:
@@ -122,7 +128,7 @@ class OpenAIGrader(Grader):
 
 
 class FunctionGrader(OpenAIGrader):
-    """A user's function `grade(sample, item)`. `constants` are its further arguments."""
+    """Runs a user's function `grade(sample, item)` as a grader. `constants` are the function's further arguments."""
 
     def __init__(self, function: Callable, constants: Mapping[str, Any]):
         part = OwnFunction(function, constants)
@@ -131,7 +137,7 @@ class FunctionGrader(OpenAIGrader):
 
 @dataclass(frozen=True, kw_only=True)
 class SavedGrader(Options, OpenAIGrader):
-    """The grader in a file. Reading `plan` raises ConfigError for a mistake in it, or a missing requirement."""
+    """Runs the grader saved in a file. Reading `plan` raises ConfigError for a mistake or a missing requirement."""
 
     limits = ("token_budget", "num_requests", "num_processes", "key_variable")
 

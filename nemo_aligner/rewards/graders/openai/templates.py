@@ -1,4 +1,4 @@
-"""Texts with variables, such as `{{ item.answer }}` or `{{sample.output_tools[0].function.name}}`."""
+"""Parses and fills a grader's templates, such as `{{ item.answer }}` or `{{sample.output_tools[0].function.name}}`."""
 
 import json
 import re
@@ -13,7 +13,7 @@ _STEP = re.compile(r"""\.([^.\[\]|]+)|\[\s*(-?\d+)\s*\]|\[\s*(?:"([^"]*)"|'([^']
 
 
 class MissingVariable(LookupError):
-    """A response or a row lacks what a template names."""
+    """A response or a dataset row lacks a variable that a template names."""
 
 
 class Variable(NamedTuple):
@@ -60,7 +60,7 @@ class Template:
         self.variables = [piece for piece in self._pieces if isinstance(piece, Variable)]
 
     def fill(self, case: Case) -> str:
-        """Return the text with the values of a case. Raises MissingVariable."""
+        """Return the text with each variable replaced by its value in `case`, or raise MissingVariable."""
         return "".join(
             piece if isinstance(piece, str) else as_text(piece.value_in(getattr(case, piece.namespace)))
             for piece in self._pieces
