@@ -22,7 +22,9 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 
 def serve(modules: list[str], hidden_by: str) -> None:
-    """Run one child at a time, until the socket on standard input closes. Reports each start and exit.
+    """Fork a child for each request on the socket on standard input, one at a time, until that socket closes.
+
+    The start and the exit of each child are reported on the socket.
 
     Args:
         modules: are imported first, so that no child has to. A child that needs a missing one reports that itself.

@@ -34,7 +34,7 @@ class _Watched(dict):
 
 
 class GradeCall:
-    """Holds the arguments, and turns the outcome into the fields of a `Grade`.
+    """Holds the arguments of one call of `grade(sample, item)`, and turns its outcome into the fields of a `Grade`.
 
     Args:
         is_dry_run: watch for missing keys. Real calls get plain dicts, since graders may compare types.
@@ -45,7 +45,7 @@ class GradeCall:
         self.item = _Watched(item, ["item"]) if is_dry_run else item
 
     def returned(self, value: Any) -> dict[str, Any]:
-        """Return the fields for the function's result, which must be a finite number."""
+        """Return the fields of a `Grade` for the function's result: a score if it is a finite number, else an error."""
         is_number = hasattr(value, "__float__") and getattr(value, "ndim", 0) == 0
         if is_number and abs(score := float(value)) < 3e38:  # the range of float32; NaN fails too
             return {"score": score}
@@ -55,7 +55,7 @@ class GradeCall:
         return {"error": f"grade returned {shown}, which is not a finite number{remedy}", "cause": cause}
 
     def raised(self, error: BaseException) -> dict[str, Any]:
-        """Return the fields for an exception of the function."""
+        """Return the fields of a `Grade` for the function's exception: the error, its cause and any missing key."""
         missing = error.path if isinstance(error, _MissingField) else []
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)][1:]
         runs_the_answer = any({"exec", "eval"} & {*frame.f_code.co_names} for frame in _own(frames))
@@ -67,12 +67,12 @@ class GradeCall:
 
 
 def _own(frames: list[Any]) -> list[Any]:
-    """Return the frames of the grader's own file, which is that of the first."""
+    """Return the frames that belong to the grader's own file, which is the file of the first frame."""
     return [frame for frame in frames if frame.f_code.co_filename == frames[0].f_code.co_filename]
 
 
 def described(error: BaseException) -> str:
-    """Return an exception in words, with the grader's line and, for a missing package, the remedy."""
+    """Return a description of a grader's exception, with its line number and, for a missing package, the remedy."""
     lines = dict([*traceback.walk_tb(error.__traceback__)][1:])
     place = "".join(f" in line {lines[frame]}" for frame in _own([*lines])[-1:])
     remedy = "; install that package" if isinstance(error, ModuleNotFoundError) else ""

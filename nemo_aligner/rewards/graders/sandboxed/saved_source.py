@@ -18,9 +18,9 @@ _BLOCKED = "its source tried to {}, which the sandbox forbids; --kwargs '{{sandb
 
 
 def grade(scratch: str, readable: list[str], seconds: float, memory_mb: int, hidden_by: str) -> None:
-    """Read the source and a case from standard input, and print the fields of a `Grade` as one line of JSON.
+    """Run a grader's source on one case in the sandbox, print the fields of its `Grade` as a JSON line, and exit.
 
-    Without a case, only the source is run.
+    The source and the case are read from standard input. Without a case, only the source is run.
 
     Args:
         scratch: the working directory, and the only folder that may be written to.
@@ -61,7 +61,7 @@ def _outcome(source: str, case: list | None, is_dry_run: bool) -> dict[str, Any]
 
 
 def _mapped_mb() -> int:
-    """Return the address space that the imported packages have reserved. It does not count towards the limit."""
+    """Return the address space in MB that the imported packages have reserved. It does not count towards the limit."""
     try:
         with open("/proc/self/statm") as file:
             return int(file.read().split()[0]) * resource.getpagesize() // 2**20
@@ -70,7 +70,7 @@ def _mapped_mb() -> int:
 
 
 def _watch_for_blocked_calls() -> list[str]:
-    """Return a list that will name the attempts to start a process that the sandbox does not allow."""
+    """Install hooks that record attempts to start a forbidden process, and return the list that they append to."""
     blocked: list[str] = []
 
     def watch(event: str, arguments: tuple) -> None:
