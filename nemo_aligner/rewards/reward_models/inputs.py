@@ -70,12 +70,12 @@ class ModelInputs:
         return f"reads {_IN_WORDS[self._reads]} (--kwargs '{{reads: {'|'.join(_IN_WORDS)}}}')"
 
     def encode(self, chat: Chat | None, prompt: str, answer: str) -> Encoding:
-        """At least one token and at most `limit`.
+        """Tokenize a prompt and its answer for the reward model, and return an encoding of 1 to `limit` tokens.
 
         With `truncate`, an over-long text loses the beginning of its prompt, and only then the end of its answer.
 
         Args:
-            chat: from `whole_chat`. For a raw-text prompt it is None, and the answer continues the prompt.
+            chat: the messages of the prompt and the response. None for a raw-text prompt, which the answer continues.
 
         Raises:
             ValueError: if the text is too long or empty, or the chat template refuses it.
@@ -120,7 +120,7 @@ def _text(message: Mapping[str, Any]) -> str:
 
 
 def _shortened(messages: Chat, count: int) -> Chat:
-    """Without `count` characters: from the start of the earlier messages, then from the end of the last one."""
+    """Return the chat less `count` characters, cut from the start of the prompt, then from the end of the answer."""
     earlier, first = [], 0
     for index, message in enumerate(messages[:-1]):
         if count > 0 and message["role"] == "user":

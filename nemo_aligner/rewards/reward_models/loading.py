@@ -38,7 +38,7 @@ _OWN_FUNCTION = "load it in a reward function of your own, and give that as path
 
 
 def own_class(config: Mapping[str, Any]) -> str | None:
-    """The classifier class that a `config.json` takes from the model's own code; None if it is that of transformers."""
+    """Return the classifier class that a `config.json` takes from the model's custom code, or else None."""
     named = [str(each) for each in (config.get("auto_map") or {}).values()]
     of_transformers = f"modeling_{config.get('model_type')}"
     classifier = (config.get("auto_map") or {}).get("AutoModelForSequenceClassification")
@@ -55,10 +55,10 @@ class RewardModelFiles:
     """A reward model on the Hugging Face hub or in a folder. Creating it reads no weights, except an adapter's.
 
     Args:
-        base_model: takes the place of the one that an adapter names.
+        base_model: replaces the base model that an adapter names.
 
     Attributes:
-        config: that of the classifier, with its labels.
+        config: the classifier's config, with its labels.
 
     Raises:
         ValueError: here and in every method, one line that begins with `model=`.
@@ -93,7 +93,7 @@ class RewardModelFiles:
                 )
 
     def tokenizer(self) -> Any:
-        """A decoder's is read as `megatron-rs serve` and the policy read theirs."""
+        """Load the reward model's tokenizer. A decoder's is loaded the way `megatron-rs serve` and the policy do it."""
         source = self._source if self._adapter is None or self._has("tokenizer_config.json") else self._base
         with self._loading():
             if self._revision_of(source):
@@ -102,7 +102,7 @@ class RewardModelFiles:
             return from_pretrained(source) if tokenizer.cls_token is None else tokenizer
 
     def model(self, tokenizer: Any, dtype: torch.dtype | str) -> Any:
-        """On the CPU, in evaluation mode."""
+        """Load the classifier with its adapter, if it has one, and return it on the CPU in evaluation mode."""
         with self._loading():
             self.config.get_text_config().use_cache = False  # each text is read once
             if self._adapter is not None:
@@ -125,7 +125,7 @@ class RewardModelFiles:
 
     @property
     def origin(self) -> str:
-        """For the start of a command: how it differs from its own files; empty if it does not."""
+        """A prefix for the model's description that names an adapter's base model and any dequantization; or empty."""
         of_adapter = "" if self._adapter is None else f"an adapter of {self._base}; "
         return of_adapter + ("" if self._quantization is None else f"dequantized from {self._quantization.name}; ")
 
@@ -141,7 +141,10 @@ class RewardModelFiles:
         return {"revision": self._revision} if self._revision and source == self._base else {}
 
     def _drop_unavailable_revision(self) -> None:
-        """Offline, a cache may have only `main` of the base model. A revision that the Hub lacks stays an error."""
+        """Fall back to the base model's `main` branch, with a warning, if its revision is not available but `main` is.
+
+        Offline, the cache may have only `main`. A revision that the Hub lacks stays an error.
+        """
         if not self._revision or self._has("config.json", self._base, self._revision):
             return
         if self._has("config.json", self._base):
@@ -167,7 +170,10 @@ class RewardModelFiles:
         self._drop_unavailable_revision()
 
     def _fit_labels_to_adapter(self, weights: Mapping[str, torch.Tensor]) -> None:
-        """The base model's config knows nothing of a head that is stored in the adapter."""
+        """Set the config's `num_labels` to the size of the adapter's head, which the base model's config does not know.
+
+        Raises Refused if neither the adapter nor the base model has a head.
+        """
         sizes = [len(tensor) for name, tensor in weights.items() if _OUTPUT_LAYER.search(name)]
         if not (sizes or self._is_classifier):
             raise Refused(f"is an adapter without a head, and {self._base} has none; train it with task_type SEQ_CLS")
