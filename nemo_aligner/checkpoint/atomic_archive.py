@@ -13,7 +13,7 @@ from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_file
 
 @contextlib.contextmanager
 def writing_atomically(path: Path) -> Iterator[Path]:
-    """Context manager that yields a staging path, and renames the archive written there to `path`. Collective.
+    """Yield a staging path, and on exit rename the archive written there to `path`. Collective over all ranks.
 
     Raises:
         OSError: on every rank, if any rank could not write. An earlier file at `path` is then unchanged.

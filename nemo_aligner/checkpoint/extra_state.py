@@ -1,4 +1,7 @@
-"""What a subclass adds to the trainer's `state_dict`, as text for a checkpoint. Reading it runs no code."""
+"""Encodes the entries that a subclass adds to the trainer's `state_dict` as text for a checkpoint.
+
+Decoding them runs no code.
+"""
 
 import base64
 import io
@@ -13,7 +16,10 @@ from nemo_aligner.log import log
 
 
 def encoded(state: Mapping[str, Any]) -> dict[str, str]:
-    """The text of each value other than the counters. It only warns of one that cannot be stored, to save the rest."""
+    """Return each value of `state`, except the step counters, serialized as base64 text.
+
+    A value that cannot be stored is left out with a warning, so that the other values are still saved.
+    """
     texts = {}
     for name in (name for name in state if name not in COUNTERS):
         value, file = state[name], io.BytesIO()
@@ -30,7 +36,7 @@ def encoded(state: Mapping[str, Any]) -> dict[str, str]:
 
 
 def decoded(texts: Mapping[str, str]) -> dict[str, Any]:
-    """Tensors are on the CPU, and NumPy's arrays have become lists."""
+    """Deserialize the base64 texts of `encoded`. Tensors are on the CPU, and NumPy arrays have become lists."""
     return {name: _value_of(text) for name, text in texts.items()}
 
 

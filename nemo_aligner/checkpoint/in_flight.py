@@ -1,4 +1,4 @@
-"""What the training loop does for its checkpoints: it gives them its counters, and sees their writes through."""
+"""The training loop's side of checkpointing: names its counters, and drives background saves to completion."""
 
 import contextlib
 import errno
@@ -20,13 +20,13 @@ DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
 def saving_in_background(
     callback: Any, known_to_all_ranks: tuple[type[BaseException], ...] = (), is_expected: bool = True
 ) -> Iterator[None]:
-    """Context manager in which saves block only until the state is copied; the training loop polls `advance_save`.
+    """Make saves within the context block only until the state is copied; the training loop polls `advance_save`.
 
     On exit, waits for a save in flight, also after exceptions of the types in `known_to_all_ranks`, which every rank
     raises. After any other exception, a rank of a multi-rank job must not wait, as the other ranks may not join.
 
     Args:
-        is_expected: see `BackgroundSave`.
+        is_expected: whether a save will happen during training, so that host memory is allocated for it in advance.
     """
     save = getattr(callback, "background_save", types.SimpleNamespace())
     save.is_in_background, save.is_expected = True, is_expected
@@ -45,7 +45,7 @@ def saving_in_background(
 
 @contextlib.contextmanager
 def failing_on_all_ranks() -> Iterator[None]:
-    """Context manager that raises an OSError of any rank on every rank. Collective over all ranks."""
+    """Raise an OSError on every rank if any rank raises one within the context. Collective over all ranks."""
     failure: OSError | None = None
     try:
         yield
@@ -60,7 +60,7 @@ def failing_on_all_ranks() -> Iterator[None]:
 
 
 def saves_in_background(callback: Any) -> bool:
-    """Whether this is within `saving_in_background`."""
+    """Return whether the checkpoint callback is saving in the background, as it does within `saving_in_background`."""
     return hasattr(callback, "background_save") and callback.background_save.is_in_background
 
 
@@ -106,7 +106,7 @@ def surviving_a_full_disk(callback: Any) -> Iterator[None]:
 
 
 def place_of_model(callback: Any) -> str:
-    """Where a run that ended early has saved its model, and how to go on; for its last message."""
+    """Return a phrase for the last message of a run that ended early: where its model is saved, or how to resume."""
     go_on = "the same command continues from its last checkpoint"
     if not hasattr(callback, "save_nemo_on_train_end"):  # it is not NeMo's
         return go_on if getattr(callback, "save_last", True) else "nothing is saved"

@@ -1,4 +1,4 @@
-"""The model's part of a training checkpoint: what is left without the state that only a resumed run needs."""
+"""Extracts the model from a training checkpoint, without the state that only a resumed run needs."""
 
 import pickle
 import shutil
@@ -13,15 +13,15 @@ from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
 
 METADATA = ".metadata"
-# In the common state of a checkpoint that a run can go on from.
+# In the common state of a checkpoint from which a run can resume.
 OPTIMIZER = "optimizer_states"
 
 
 def share_model(checkpoint: Path, other: Path) -> None:
-    """Make the folder `other` a checkpoint of the model alone, of the files of one that has just been written.
+    """Create the folder `other` as a model-only checkpoint that shares the files of the just written `checkpoint`.
 
-    It costs no space as long as that exists, if the file system has hard links. Files that hold some of the model are
-    taken whole.
+    If the file system has hard links, `other` takes no extra space as long as `checkpoint` exists. A file that holds
+    any part of the model is linked or copied whole.
     """
     metadata = read_model_metadata(checkpoint)
     other.mkdir()
@@ -40,9 +40,9 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 
 def read_model_metadata(checkpoint: Path) -> Metadata:
-    """Where the files of a checkpoint hold which tensor, without those that are not of the model."""
+    """Return a checkpoint's metadata, which says which file holds each tensor, for the model's tensors only."""
     content = (checkpoint / METADATA).read_bytes()
-    read_pickle(content)  # refuses what could run code, which the next line would
+    read_pickle(content)  # rejects a pickle that could run code, since the next line would run it
     metadata = pickle.loads(content)
     for name in ("state_dict_metadata", "planner_data", "mcore_data"):
         entries = getattr(metadata, name)

@@ -13,10 +13,11 @@ from nemo_aligner.rounding import rounded
 
 @torch.no_grad()
 def reload_stochastically_(model: Any, stored: StoredTensors) -> None:
-    """Replace the bf16 weights that a model has loaded from a distributed checkpoint of a higher precision.
+    """Reload a model's bf16 weights, in place, from a checkpoint of higher precision, with stochastic rounding.
 
-    Loading has rounded them to nearest. Each tensor is rounded as a whole before it is sharded, so the result is the
-    same in every parallel layout, and equals a bf16 export. Memory holds one of a layer's tensors at a time.
+    Loading the distributed checkpoint has rounded them to nearest. Each tensor is rounded as a whole before it is
+    sharded, so the result is the same in every parallel layout, and equals a bf16 export. Memory holds one of a layer's
+    tensors at a time.
     """
     sharded = model.sharded_state_dict()
     apply_factories(sharded)
@@ -34,7 +35,7 @@ def reload_stochastically_(model: Any, stored: StoredTensors) -> None:
 
 
 def _copy_shard(weight: torch.Tensor, shard: ShardedTensor) -> None:
-    """Copy a shard's part of a whole weight into it. The model's vocabulary may have more padding than the weight."""
+    """Copy the shard's slice of the whole `weight` into the shard, whose vocabulary may have more padding."""
     offsets = shard.global_offset[shard.prepend_axis_num :]
     part = weight[tuple(slice(start, start + size) for start, size in zip(offsets, shard.local_shape, strict=True))]
     shard.data[: len(part)] = part

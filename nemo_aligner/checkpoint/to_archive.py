@@ -1,4 +1,4 @@
-"""Makes a `.nemo` archive of a training checkpoint, without loading the model."""
+"""Writes a training checkpoint as a `.nemo` archive, without loading the model."""
 
 import dataclasses
 import io
@@ -23,26 +23,30 @@ from nemo_aligner.compat.megatron.checkpoint_writer import is_of_model
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError
 
-_STEP = "rs.of_step"  # in the config of an archive that was made of a checkpoint
+_STEP = "rs.of_step"  # in the config of an archive that was made from a checkpoint
 RUN_STEP = "rs.run_step"  # in the config of a run's final archive: the steps that the run had done
 _ARTIFACT = "nemo:"  # begins a setting that names a file in the archive
 _TENSORS = "__0_0.distcp"
 
 
 def step_of_archive(archive: Path, key: str = _STEP) -> int | None:
-    """Which checkpoint `write_archive` has made it of, or its `RUN_STEP`; None for an archive without that."""
+    """Return the step that an archive's config records under `key`; None if it records none.
+
+    By default, this is the step of the checkpoint that `write_archive` made the archive from. With `RUN_STEP`, it is
+    the number of steps that the run had done.
+    """
     with opened(archive, only={CONFIG_FILE}) as found:
         return OmegaConf.select(found.config(), key)
 
 
 def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: int | None = None) -> None:
-    """Write the model of a checkpoint or, if it trains adapters, these, as a run does at its end.
+    """Write a checkpoint's model as a `.nemo` archive, as a run does at its end; only the adapters if it trains any.
 
-    After a failure there is what was there before.
+    After a failure, an existing file at `archive` is unchanged.
 
     Args:
         like: an archive with the same tokenizer, such as the one that the run began with.
-        run_step: see `RUN_STEP`.
+        run_step: for a run's final archive, the number of steps that the run has done.
 
     Raises:
         ConfigError: naming what is missing or damaged.
@@ -78,7 +82,7 @@ def _config_of(checkpoint: Path) -> DictConfig:
 
 
 def _take_artifacts(config: DictConfig, like: str | Path) -> set[str]:
-    """Have `config` refer to the files in an archive that the archive's own config refers to; returns their names."""
+    """Copy into `config` the settings of the archive `like` that name files in that archive, and return the names."""
     with opened(like, only={CONFIG_FILE}) as other:
         stored = OmegaConf.to_container(other.config())
     found = {key: value for key, value in leaves(stored) if isinstance(value, str) and value.startswith(_ARTIFACT)}
@@ -108,7 +112,7 @@ def _add_weights(target: tarfile.TarFile, checkpoint: Path) -> None:
 
 
 def _read_tensors(checkpoint: Path, num_layers: int) -> dict[str, torch.Tensor]:
-    """The model's tensors by name, whole."""
+    """Return the model's tensors in a checkpoint by name, each one unsharded."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, FOLDER).symlink_to(checkpoint.resolve())
         stored = StoredTensors(Path(folder), num_layers, f"the checkpoint {checkpoint}")
@@ -128,10 +132,10 @@ def _add(target: tarfile.TarFile, name: str, content: bytes) -> None:
 
 
 class _Joined(io.RawIOBase):
-    """Parts of files, one after the other, as one file."""
+    """A readable stream that concatenates byte ranges of several files."""
 
     def __init__(self, parts: list[tuple[Path, int, int]]):
-        """`parts`: path, offset and length of each."""
+        """Take the path, offset and length of each byte range."""
         self._chunks = _chunks(parts)
         self._rest: memoryview | bytes = b""
 
