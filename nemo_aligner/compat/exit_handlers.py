@@ -8,7 +8,7 @@ import multiprocessing.util
 
 
 def run_exit_handlers() -> None:
-    """Run all handlers except that of `multiprocessing`, which would wait for busy pools."""
+    """Run all `atexit` handlers except the one of `multiprocessing`, which would wait for busy pools."""
     atexit.unregister(multiprocessing.util._exit_function)  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
 

@@ -1,4 +1,4 @@
-"""Hydra 1.3 gives argparse a help text that is no string, which Python 3.14 rejects, so no Hydra script could start.
+"""Lets Hydra scripts start on Python 3.14, which rejects the non-string help text that Hydra 1.3 gives argparse.
 
 Removal: with a Hydra whose `get_args_parser` works on Python 3.14.
 """

@@ -49,7 +49,7 @@ class _Finder(MetaPathFinder):
 
 
 class _MissingMegatron(MetaPathFinder):
-    """The last finder: if it is asked for megatron-core, no other has found it."""
+    """Warns that megatron-core is not installed. It is the last finder, so it is asked only if all others failed."""
 
     def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> None:
         if fullname == "megatron":
@@ -59,7 +59,7 @@ class _MissingMegatron(MetaPathFinder):
 
 
 class PatchingLoader(SourceFileLoader):
-    """Runs a module with the workarounds in place."""
+    """A loader that executes a module of NeMo or megatron-core with the import workarounds in place."""
 
     def get_code(self, fullname: str) -> CodeType | None:
         with warnings.catch_warnings():  # Python 3.12 warns of NeMo's invalid escape sequences when it compiles them
@@ -78,7 +78,9 @@ class PatchingLoader(SourceFileLoader):
 
 @contextlib.contextmanager
 def _torchscript_decorator() -> Iterator[None]:
-    """torch 2.16 removed `torch.jit.script`. Both libraries use it on small functions, which also run eagerly.
+    """Provide a no-op `torch.jit.script` within the context, if torch lacks it.
+
+    torch 2.16 removed `torch.jit.script`. NeMo and megatron-core use it on small functions, which also run eagerly.
 
     Removal: with a NeMo and a megatron-core that do not use TorchScript.
     """

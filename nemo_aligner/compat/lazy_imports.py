@@ -41,11 +41,14 @@ _MODULES: dict[str, str | tuple[str, ...]] = {
 _WITH_JIT_FUSER = ("megatron.core.jit", f"{_NLP}.modules.common.megatron.utils")  # their name for `torch.compile`
 _TESTED_TORCHMETRICS = "1.9."  # other versions may have other import cycles
 
-Rewrite = Callable[[ModuleType, ast.Module], None]  # changes a module's source, and defines what that then needs
+Rewrite = Callable[[ModuleType, ast.Module], None]  # edits a module's AST, and defines the names it then needs
 
 
 def install_hook() -> None:
-    """Apply to later imports. Call it before `imports.install_hook`, whose finder takes all modules of NeMo."""
+    """Install the import hook that defers the unused imports of the modules that are imported from now on.
+
+    Call it before `imports.install_hook`, whose finder handles all modules of NeMo.
+    """
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())
 
 
@@ -108,7 +111,10 @@ def _defer_imports(module: ModuleType, source: ast.Module) -> None:
 
 
 def _remove_imports(module: ModuleType, source: ast.Module) -> dict[str, tuple[str, str]]:
-    """Remove the deferred `from ... import` statements; returns for each name its module, and its name there."""
+    """Remove the deferred `from ... import` statements from `source`.
+
+    Return, for each name that they would have defined, the module that it comes from and its name in that module.
+    """
     origins: dict[str, tuple[str, str]] = {}
     for statement in [*source.body]:
         if isinstance(statement, ast.ImportFrom) and statement.names[0].name != "*":
@@ -120,7 +126,10 @@ def _remove_imports(module: ModuleType, source: ast.Module) -> dict[str, tuple[s
 
 
 class _ThroughGetattr(ast.NodeTransformer):
-    """Python calls a module's `__getattr__` only for other modules, so the module's own code has to call it itself."""
+    """Rewrites each read of a deferred name into a call of the module's `__getattr__`.
+
+    Python calls a module's `__getattr__` only for access from outside, so the module's own code has to call it itself.
+    """
 
     def __init__(self, names: Collection[str]):
         self._names = names

@@ -1,1 +1,1 @@
-"""For megatron-core 0.9.0."""
+"""Workarounds for megatron-core 0.9.0."""

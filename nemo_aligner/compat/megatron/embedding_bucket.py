@@ -32,7 +32,10 @@ def apply() -> None:
 
 
 def _aligned_order(parameters: list[torch.nn.Parameter], bucket_size: int | None) -> list[torch.nn.Parameter]:
-    """The buffer is filled from the last parameter, so an embedding that would be misaligned moves there."""
+    """Return the parameters, with a tied embedding moved to the end if its bucket would otherwise be misaligned.
+
+    The buffer is filled from the last parameter, so the embedding then begins at offset 0.
+    """
     filled = 0  # of the current bucket, which begins at an aligned place
     for parameter in reversed(parameters):
         filled += -filled % _PARAMETER_ALIGNMENT

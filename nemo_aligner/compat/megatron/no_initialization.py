@@ -14,10 +14,10 @@ from megatron.core.tensor_parallel import layers
 
 @contextlib.contextmanager
 def uninitialized_weights() -> Iterator[None]:
-    """Context manager in which linear layers and embeddings that are built on the CPU get arbitrary weights.
+    """Skip the weight initialization of linear layers and embeddings that are built on the CPU within the context.
 
-    The caller must load all of them. It also changes which numbers torch's generator draws afterwards, so functions
-    that users' scripts call do not use it.
+    Their weights are arbitrary, so the caller must load all of them. Skipping also changes which numbers torch's
+    generator draws afterwards, so functions that users' scripts call do not use this context.
     """
     initialize = layers._initialize_affine_weight_cpu
 

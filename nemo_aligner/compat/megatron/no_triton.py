@@ -1,4 +1,6 @@
-"""megatron-core compiles its activations and its loss with `torch.compile`, which on a GPU needs a working Triton.
+"""Lets megatron-core run on a GPU without a working Triton.
+
+megatron-core compiles its activations and its loss with `torch.compile`, which on a GPU needs Triton.
 
 Removal: with a megatron-core whose `jit_fuser` can be disabled.
 """
@@ -10,7 +12,7 @@ from nemo_aligner.log import warn_once
 
 
 def fall_back_to_eager() -> None:
-    """For a process that is about to build a model on a GPU."""
+    """Disable `torch.compile`, with a warning, if Triton does not work. Call it before building a model on a GPU."""
     if triton_problem() is not None:
         warn_once(f"{triton_problem()}; using plain torch operations without CUDA graphs, which is much slower")
         torch.compiler.set_stance("force_eager")

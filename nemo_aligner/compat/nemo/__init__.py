@@ -1,1 +1,1 @@
-"""For NeMo 2.0.0."""
+"""Workarounds for NeMo 2.0.0."""

@@ -1,4 +1,4 @@
-"""NeMo 2.0.0's `generate` with megatron-core's distributed optimizer.
+"""Makes NeMo 2.0.0's `generate` work with megatron-core's distributed optimizer.
 
 That optimizer makes `model.model` a list with one DDP wrapper, which the generation strategy puts into another list.
 

@@ -1,4 +1,4 @@
-"""Lightning 2.6 passes `weights_only` to `load_checkpoint`, which NeMo 2.0.0's strategy does not accept.
+"""Lets NeMo 2.0.0's strategy accept the argument `weights_only`, which Lightning 2.6 passes to `load_checkpoint`.
 
 Removal: with a NeMo that supports Lightning 2.6.
 """
@@ -9,7 +9,7 @@ from typing import Any
 
 
 def apply() -> None:
-    """Accept the argument and ignore it, which leaves torch's default, `weights_only=True`."""
+    """Patch `NLPDDPStrategy.load_checkpoint` to accept and ignore `weights_only`. Torch's default, True, applies."""
     from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
 
     original = NLPDDPStrategy.load_checkpoint

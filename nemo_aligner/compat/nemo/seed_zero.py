@@ -1,4 +1,4 @@
-"""NeMo 2.0.0 rejects `model.seed=0` when it builds a model, so it gets another seed for the initial weights.
+"""Replaces `model.seed=0`, which NeMo 2.0.0 rejects when it builds a model, by another seed for the initial weights.
 
 Shuffling and sampling still derive their random streams from 0.
 

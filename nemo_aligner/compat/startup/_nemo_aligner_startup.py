@@ -17,7 +17,10 @@ class _Trigger:
 
 
 def _install_hook() -> None:
-    """Load the file by its path: importing the package would patch NeMo in programs that never asked for that."""
+    """Install the import hook of `compat/imports.py`, without importing the package `nemo_aligner`.
+
+    The file is loaded by its path, as importing the package would patch NeMo in programs that never asked for that.
+    """
     from importlib.util import find_spec, module_from_spec, spec_from_file_location
     from pathlib import Path
 

@@ -1,4 +1,6 @@
-"""NCCL cannot destroy a communicator while a CUDA graph that has captured its collectives lives: it waits forever.
+"""Frees CUDA graphs with captured collectives before their process group is destroyed.
+
+NCCL cannot destroy a communicator while a CUDA graph that has captured its collectives exists: it waits forever.
 
 Removal: with a torch that destroys such graphs with their process group.
 """
@@ -14,7 +16,10 @@ IS_TOLD_OF_SHUTDOWN = hasattr(ProcessGroup, "shutdown")  # from torch 2.7 on
 
 @functools.cache
 def before_shutdown(drop_graphs: Callable[[], None]) -> None:
-    """Have it called before any process group is destroyed, and before the process ends."""
+    """Register `drop_graphs` to be called before any process group is destroyed, and before the process exits.
+
+    Does nothing before torch 2.7, which has no `ProcessGroup.shutdown`.
+    """
     if not IS_TOLD_OF_SHUTDOWN:
         return
     shut_down = ProcessGroup.shutdown

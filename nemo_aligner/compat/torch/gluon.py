@@ -1,6 +1,6 @@
-"""Gluon, the lower level of torch's Triton, under one set of names.
+"""Gives the functions of Gluon, the low-level language of torch's Triton, the same names in all Triton versions.
 
-It is experimental: Triton 3.7 renamed `thread_barrier`, and 3.8 `async_copy_global_to_shared`. Removal: when torch
+Gluon is experimental: Triton 3.7 renamed `thread_barrier`, and 3.8 `async_copy_global_to_shared`. Removal: when torch
 with Triton 3.8 is the oldest that we support.
 """
 

@@ -1,4 +1,4 @@
-"""Keeps the keys of a restarted job apart from those of its earlier starts.
+"""Keeps the store keys of a restarted job apart from the keys of its earlier starts.
 
 torchrun keeps its store when it restarts the workers (`--max-restarts`), but `init_process_group` assumes a new one. A
 rank can then read the address that another had before the restart, and fails to connect.
@@ -17,7 +17,7 @@ _token: str | None = None
 
 
 def name_this_start(token: str) -> None:
-    """Set the name of this start, on which all hosts have agreed. Their counts of restarts can differ."""
+    """Set the name that all hosts have agreed on for this start of the job, as their restart counts can differ."""
     global _token
     _token = token
 
@@ -31,7 +31,7 @@ def name_of_start() -> str:
 
 @contextlib.contextmanager
 def without_stale_keys() -> Iterator[None]:
-    """Make `init_process_group` use keys of this start alone, within this context."""
+    """Make `init_process_group`, within this context, prefix its store keys with the name of this start of the job."""
     original = dist.init_process_group
 
     @functools.wraps(original)

@@ -10,10 +10,11 @@ from transformers import CONFIG_MAPPING, PreTrainedConfig
 
 
 def with_proportional_rope(model_type: str, values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """`values` itself, unless it is an LFM3's config that transformers' class would misread.
+    """Return a config's `values`, with the RoPE type corrected to "proportional" if transformers would misread it.
 
     Configs written for LFM3's own code call proportional RoPE "default", with a `partial_rotary_factor`. transformers
-    then ignores the factor, and rotates all channels. Removal: when `Lfm3Config` translates this (not in 5.27).
+    then ignores the factor, and rotates all channels. For any other config, `values` itself is returned.
+    Removal: when `Lfm3Config` translates this (not in 5.27).
     """
     rope = values.get("rope_parameters") if model_type == "lfm3" else None
     full = rope.get("full_attention") if isinstance(rope, Mapping) else None
@@ -26,7 +27,7 @@ def with_proportional_rope(model_type: str, values: Mapping[str, Any]) -> Mappin
 
 
 def build_config(model_type: str, values: Mapping[str, Any]) -> PreTrainedConfig:
-    """The config class of `model_type`, called with `values`, which are not modified."""
+    """Build the transformers config of `model_type` from `values` of transformers 4 or 5, without modifying them."""
     kind, values = CONFIG_MAPPING[model_type], copy.deepcopy(dict(with_proportional_rope(model_type, values)))
     # transformers 5 checks types strictly, where 4 took 1 for 1.0 and null for false or for an unused value.
     for field in fields(kind):

@@ -17,7 +17,7 @@ FETCH_WHEN_CALLED = ("eetq", "gguf", "metal", "nvfp4")
 
 @contextlib.contextmanager
 def without_hub_kernels() -> Iterator[None]:
-    """Context manager in which no kernel is found. Layers for which one is optional then use PyTorch."""
+    """Keep transformers from finding Hub kernels within the context. Layers with an optional kernel use PyTorch."""
     with mock.patch.object(hub_kernels, "get_kernel_hub", _refuse, create=True):
         yield
 

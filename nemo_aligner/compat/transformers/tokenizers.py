@@ -20,7 +20,10 @@ _WITHOUT_NEW_TOKENS = {"GemmaTokenizer": {"mask_token": None}, "CodeLlamaTokeniz
 
 
 def from_pretrained(pretrained_model_name_or_path: str | Path, **options: Any) -> TokenizersBackend:
-    """`AutoTokenizer.from_pretrained`, which runs no code of the model unless `trust_remote_code=True` is passed."""
+    """Load a tokenizer with `AutoTokenizer`, corrected so that it gives the token ids that its model was trained on.
+
+    No code from the model's repository runs unless `trust_remote_code=True` is passed.
+    """
     source = str(pretrained_model_name_or_path)
     settings, serialized = _read_json(source, "tokenizer_config.json"), _find(source, "tokenizer.json")
     if settings.get("auto_map") and options.get("trust_remote_code"):
@@ -72,7 +75,7 @@ def _read_json(source: str, name: str) -> dict[str, Any]:
 
 
 def apply() -> None:
-    """Load NeMo's `huggingface` and `megatron` tokenizers in the same way."""
+    """Make NeMo load its `huggingface` and `megatron` tokenizers with this module's `from_pretrained`."""
     from nemo.collections.common.tokenizers.huggingface import auto_tokenizer
 
     auto_tokenizer.AUTOTOKENIZER = SimpleNamespace(from_pretrained=from_pretrained)
