@@ -1,1 +1,1 @@
-"""The weights of Hugging Face folders, for policies and reward models: their files, quantization and PEFT adapters."""
+"""Reads the weights of policies and reward models in Hugging Face folders: files, quantization and PEFT adapters."""

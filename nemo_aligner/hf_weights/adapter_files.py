@@ -1,4 +1,4 @@
-"""The files of a PEFT adapter. Imports nothing slow."""
+"""The file names of a PEFT adapter, and the error for a model that cannot be loaded. Imports nothing slow."""
 
 from pathlib import Path
 from typing import Literal
@@ -11,7 +11,10 @@ ExpertLayout = Literal["rank_major", "grouped_by_expert"]  # see `expert_layouts
 
 
 class Refused(ValueError):
-    """A model that transformers or PEFT would load, but not as it was trained. The message follows its name."""
+    """Raised for a model that transformers or PEFT would load, but not as it was trained.
+
+    The message is written to follow the model's name.
+    """
 
 
 def is_adapter(path: Path) -> bool:

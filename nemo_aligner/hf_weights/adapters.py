@@ -1,4 +1,4 @@
-"""Reads a PEFT adapter and puts it on a model of transformers, with the weights that it was trained with."""
+"""Reads a PEFT adapter and applies it to a transformers model, with the weights that it was trained with."""
 
 import contextlib
 import json
@@ -32,7 +32,7 @@ class Unfit(Refused):
 
 @dataclass(frozen=True)
 class Adapter:
-    """The files of a PEFT adapter.
+    """A PEFT adapter's config and weights, as read from its files.
 
     Attributes:
         config: PEFT's config object.
@@ -77,11 +77,11 @@ def with_adapter(model: Any, adapter: Adapter, vocab_size: int = 0, expert_layou
 
     Args:
         vocab_size: embeddings are added up to this number, unless the adapter has its own.
-        expert_layout: see `in_peft_layout`.
+        expert_layout: the layout of `lora_B` on fused experts, which overrides the one in the adapter's config.
 
     Raises:
         Unfit: if the adapter lacks a weight that its config implies, or has one that the model has no place for.
-        Refused: if its config scales trained weights by 0, or as `in_peft_layout`.
+        Refused: if its config scales trained weights by 0, or if the experts' layout is unknown or does not apply.
     """
     import peft
 
@@ -131,7 +131,7 @@ def _used_weights(model: Any, weights: Mapping[str, torch.Tensor]) -> dict[str, 
 
 @contextlib.contextmanager
 def _without_left_out_modules(model: Any) -> Iterator[None]:
-    """Context manager in which the model lacks its modules for images and audio, some of which PEFT refuses."""
+    """Detach the model's modules for images, audio and multi-token prediction within the context; PEFT rejects some."""
     places = [
         (parent, name, child)
         for parent_name, parent in model.named_modules()

@@ -1,4 +1,4 @@
-"""FP8 and bitsandbytes checkpoints, read as if they were not quantized.
+"""Reads FP8 and bitsandbytes checkpoints as if they were not quantized.
 
 The libraries of these formats dequantize a whole model at once, and some only on a GPU. Their layouts are simple enough
 to be read tensor by tensor; the tests compare the result with those libraries.
@@ -27,14 +27,19 @@ _PARTS_OF_4_BITS = ("absmax", "quant_map", "nested_absmax", "nested_quant_map")
 
 
 def open_weights(path: Path, config: Mapping[str, Any]) -> WeightFiles:
-    """The weights in a folder with this config.json. Raises ValueError as `WeightFiles`."""
+    """Return a reader of the weights in a folder, which dequantizes them if `config` names FP8 or bitsandbytes.
+
+    `config` is the content of config.json. Raises ValueError if a weight file is missing or incomplete.
+    """
     if (quantization := quantization_of(config)) is None:
         return WeightFiles(path)
     return DequantizedFiles(path, quantization, is_transposed=config.get("model_type") == "gpt2")
 
 
 class DequantizedFiles(WeightFiles):
-    """`tensors` has the weights with the shapes and the dtype that they had before quantization, and no scales.
+    """Reads the weight files of an FP8 or bitsandbytes checkpoint, and dequantizes each tensor as it is read.
+
+    `tensors` has the weights with the shapes and the dtype that they had before quantization, and no scales.
 
     `read` returns a dequantized weight in float32. A tensor that does not follow the format stays as it is stored.
 
@@ -55,7 +60,7 @@ class DequantizedFiles(WeightFiles):
         self.tensors |= {name: torch.empty(shape, dtype=dtype, device="meta") for name, shape in shapes.items()}
 
     def _take_fp8(self) -> dict[str, tuple[int, ...]]:
-        """Each `_take` removes a format's additional tensors from `tensors`, and returns the shapes of its weights."""
+        """Record the FP8 weights' scales, remove all scales from `tensors`, and return the shapes of these weights."""
         for name in [name for name, tensor in self._stored.items() if tensor.dtype in _FP8]:
             # The scale multiplies the stored values under both names.
             for scale in (each for each in (f"{name}_scale_inv", f"{name}_scale") if each in self.tensors):
@@ -65,6 +70,7 @@ class DequantizedFiles(WeightFiles):
         return {name: tuple(self._stored[name].shape) for name in self._fp8_scales}
 
     def _take_8_bits(self) -> dict[str, tuple[int, ...]]:
+        """Record the 8-bit weights' row scales, remove them from `tensors`, and return the shapes of these weights."""
         for module in [name.removesuffix(".SCB") for name in self._stored if name.endswith(".SCB")]:
             layout = f"{module}.weight_format"
             is_row_major = layout not in self._stored or int(super().read(layout)) == 0
@@ -75,6 +81,7 @@ class DequantizedFiles(WeightFiles):
         return {name: self._turned(self._stored[name]).shape for name in self._row_scales}
 
     def _take_4_bits(self) -> dict[str, tuple[int, ...]]:
+        """Record the 4-bit weights' quantization states, remove them from `tensors`, and return the weights' shapes."""
         for found in filter(None, map(_STATE_OF_4_BITS.fullmatch, self._stored)):
             try:
                 self._states[found[1]] = json.loads(super().read(found[0]).numpy().tobytes())
@@ -107,7 +114,10 @@ class DequantizedFiles(WeightFiles):
         return self._scaled(name, super().read(name, index[:1]), of_expert)[index[1:]]
 
     def _scaled(self, name: str, stored_OI: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
-        """`scales` has one for the tensor, for each row, or for each block. The last blocks may be smaller."""
+        """Return an FP8 matrix multiplied by its scales, in float32.
+
+        `scales` has one scale for the whole tensor, for each row, or for each block. The last blocks may be smaller.
+        """
         scales = scales.reshape(-1, 1) if scales.dim() < 2 else scales
         even = [size // count for size, count in zip(stored_OI.shape, scales.shape, strict=True)]
         for block in filter(None, (self._block, even)):
@@ -121,7 +131,9 @@ class DequantizedFiles(WeightFiles):
         raise self._damaged(name)
 
     def _read_4_bits(self, name: str, state: Mapping[str, Any]) -> torch.Tensor:
-        """A byte holds two indices into `quant_map`, the first in its high bits. A block of values shares a scale.
+        """Read a 4-bit bitsandbytes weight, and return it dequantized in float32.
+
+        A byte holds two indices into `quant_map`, the first in its high bits. A block of values shares a scale.
 
         With double quantization, those scales are quantized in the same way, to 8 bits, around a common offset.
         """

@@ -1,4 +1,4 @@
-"""LoRA on fused experts in the layouts of Unsloth and of older versions of PEFT, converted to that of today's PEFT.
+"""Converts LoRA weights on fused experts from the layouts of Unsloth and of older PEFT versions to current PEFT's.
 
 Shapes: E experts, rank R, and I inputs and O outputs of an expert. A is [E * R, I] in all layouts. B is [O, R * E] in
 PEFT's layout, "rank_major", and [O, E * R] in "grouped_by_expert", with which Unsloth trained from February to
@@ -26,7 +26,7 @@ _GROUPED_FAMILIES = (
 def in_peft_layout(
     adapted: Any, weights: Mapping[str, torch.Tensor], settings: Mapping[str, Any], given: ExpertLayout | None
 ) -> dict[str, torch.Tensor]:
-    """Return an adapter's weights, with those of fused experts as the installed PEFT reads them.
+    """Return an adapter's weights, with the LoRA weights of fused experts in the layout of the installed PEFT.
 
     Args:
         adapted: PEFT's wrapper of the model, into which they will be loaded.

@@ -23,14 +23,14 @@ DTYPES = {
 
 
 class WeightFiles:
-    """The files that transformers would load from a folder.
+    """Reads single tensors from the weight files that transformers would load from a folder.
 
     Attributes:
-        tensors: by their names in the files, on the meta device, so with only their shapes and dtypes.
+        tensors: a meta tensor, which has only a shape and a dtype, for each name in the files.
         are_safetensors: none of the files is a pickle.
 
     Raises:
-        ValueError: here and in `read`, one line that names a file that is missing or incomplete.
+        ValueError: here and in `read`, if a file is missing or incomplete. The one-line message names the file.
     """
 
     def __init__(self, path: Path):
@@ -55,7 +55,7 @@ class WeightFiles:
             }
 
     def read(self, name: str, index: Index = ()) -> torch.Tensor:
-        """A tensor, or the part of it at `index`."""
+        """Read the tensor `name` from its file, or only its part at `index`."""
         file = self.path / self._file_of[name]
         if file.suffix == ".safetensors":
             with _opened_safetensors(file) as weights:
@@ -64,7 +64,7 @@ class WeightFiles:
 
 
 def read_json(path: Path) -> dict | None:
-    """The object in a JSON file, None if there is no such file. Raises ValueError if it holds anything else."""
+    """Return the object in a JSON file; None if there is no such file. Raises ValueError for any other content."""
     if not path.is_file():
         return None
     try:
@@ -91,7 +91,7 @@ def _opened_torch_file(file: Path) -> contextlib.AbstractContextManager:
     return contextlib.nullcontext(_load_torch_file(file))
 
 
-@functools.lru_cache(maxsize=1)  # it is mapped, not read
+@functools.lru_cache(maxsize=1)  # cheap to keep, as the file is memory-mapped
 def _load_torch_file(file: Path) -> dict[str, torch.Tensor]:
     try:
         return torch.load(file, map_location="cpu", mmap=zipfile.is_zipfile(file), weights_only=True)
@@ -100,7 +100,7 @@ def _load_torch_file(file: Path) -> dict[str, torch.Tensor]:
 
 
 def _weight_index(path: Path) -> dict[str, str]:
-    """Tensor name -> file name, for the set of files that transformers would load, in its order of preference."""
+    """Return the file name for each tensor name, for the weight files that transformers would prefer in a folder."""
     for name, loaded in (("model.safetensors", _opened_safetensors), ("pytorch_model.bin", _opened_torch_file)):
         if (path / name).is_file():
             with loaded(path / name) as weights:

@@ -16,7 +16,7 @@ _MAX_LISTED = 10
 
 
 def is_run(path: Path) -> bool:
-    """Whether it is the folder of a run that has begun to train, and not a model's with checkpoints beside it."""
+    """Return whether `path` is the folder of a run that has begun to train, not a model folder with `checkpoints`."""
     return (path / "checkpoints").is_dir() and not ((path / "config.json").exists() or is_adapter(path))
 
 
@@ -25,7 +25,7 @@ def is_checkpoint(path: Path) -> bool:
 
 
 def is_archive(path: Path) -> bool:
-    """Whether it is a `.nemo` archive, or the folder that one was extracted to, rather than of another format."""
+    """Return whether `path` is a `.nemo` archive, or a folder that one was extracted to."""
     if path.is_dir():
         return (path / CONFIG_FILE).exists()
     return path.suffix == ".nemo" or tarfile.is_tarfile(path)
@@ -36,7 +36,7 @@ def has_tokenizer(folder: Path) -> bool:
 
 
 def model_within(folder: Path) -> Path:
-    """Return the only adapter or checkpoint in the subfolders of a folder that is not a model itself, and say so.
+    """Return the only model or adapter in the subfolders of a folder that is not a model itself, and log the choice.
 
     A model, a file, and a folder without any model in it are returned unchanged.
 
@@ -59,7 +59,7 @@ def model_within(folder: Path) -> Path:
 
 
 def _is_own_run(folder: Path) -> bool:
-    """Return whether it is one of our runs. Other trainers also have a folder `checkpoints`, with other formats."""
+    """Return whether `folder` is a run of this library. Other trainers also write `checkpoints`, in other formats."""
     if not is_run(folder):
         return False
     models = list(_models_in(folder / "checkpoints", _MAX_DEPTH))

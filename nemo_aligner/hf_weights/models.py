@@ -17,7 +17,10 @@ from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, quantization_of
 
 @contextlib.contextmanager
 def quiet_transformers() -> Iterator[None]:
-    """Context manager without progress bars and load reports; the caller checks what these would say."""
+    """Turn off the progress bars and load reports of transformers; the caller checks what the reports would say.
+
+    The log level is restored on exit. The progress bars stay off.
+    """
     verbosity = transformers.logging.get_verbosity()
     transformers.logging.disable_progress_bar()
     transformers.logging.set_verbosity_error()
@@ -28,7 +31,7 @@ def quiet_transformers() -> Iterator[None]:
 
 
 def read_model_config(source: str, **options: Any) -> Any:
-    """Return the config of a folder or a Hub model, with which transformers loads none of its code or kernels."""
+    """Return the config of a folder or a Hub model, set so that transformers loads none of its code or kernels."""
     config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False, **options)
     drop_named_kernels_(config)
     return config
@@ -36,14 +39,16 @@ def read_model_config(source: str, **options: Any) -> Any:
 
 @without_hub_kernels()
 def load_model(auto_class: Any, source: str, config: Any, dtype: torch.dtype | str, **options: Any) -> tuple[Any, dict]:
-    """The model on the CPU, and the `loading_info` of transformers. Runs no downloaded code.
+    """Load a model on the CPU, and return it with the `loading_info` of transformers. Runs no downloaded code.
+
+    FP8, bitsandbytes and MXFP4 weights are dequantized.
 
     Args:
         auto_class: such as `AutoModelForCausalLM`.
         source: a folder, or a name on the Hugging Face hub.
         config: from `read_model_config`.
-        dtype: or "auto" for that of the weights.
-        options: of `from_pretrained`.
+        dtype: the dtype to load the model in, or "auto" for the dtype of the stored weights.
+        options: passed to `from_pretrained`.
 
     Raises:
         Refused: for a quantized format that transformers computes with a kernel from the hub.
@@ -72,7 +77,10 @@ def load_model(auto_class: Any, source: str, config: Any, dtype: torch.dtype | s
 
 
 def folder_of(source: str, revision: str | None, patterns: list[str]) -> Path:
-    """A local folder as it is, or the cache's folder with a Hub model's matching files. Raises the Hub's errors."""
+    """Return `source` if it is a local folder, or else download the Hub model's matching files and return their folder.
+
+    The Hub's errors are raised unchanged.
+    """
     from huggingface_hub import snapshot_download
 
     return Path(
@@ -81,5 +89,8 @@ def folder_of(source: str, revision: str | None, patterns: list[str]) -> Path:
 
 
 def classifier_pad_id(tokenizer: Any) -> int | None:
-    """The `pad_token_id` that TRL's trainers give a reward model's config. An adapter does not store it."""
+    """Return the `pad_token_id` that TRL's trainers give a reward model's config: the pad token's, or else the EOS id.
+
+    An adapter does not store this id.
+    """
     return tokenizer.eos_token_id if tokenizer.pad_token_id is None else tokenizer.pad_token_id

@@ -1,4 +1,7 @@
-"""MXFP4, the format of gpt-oss's experts: OCP Microscaling Formats (MX) specification 1.0, sections 5.3.3 and 5.4.1."""
+"""Dequantizes MXFP4, the format of gpt-oss's experts.
+
+See the OCP Microscaling Formats (MX) specification 1.0, sections 5.3.3 and 5.4.1.
+"""
 
 from collections.abc import Iterator
 
@@ -12,7 +15,10 @@ _MAGNITUDES = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 
 
 def dequantized_weights(files: WeightFiles) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield all tensors of a gpt-oss as transformers' class has them. The experts are [E, I, O] in bfloat16."""
+    """Yield the name and value of each tensor of a gpt-oss model, dequantized, as transformers' class expects them.
+
+    The experts' weights are [E, I, O] in bfloat16.
+    """
     for name in files.tensors:
         if name.endswith(BLOCKS):
             plain = name.removesuffix(BLOCKS)
@@ -23,7 +29,7 @@ def dequantized_weights(files: WeightFiles) -> Iterator[tuple[str, torch.Tensor]
 
 
 def dequantize(blocks_OG16: torch.Tensor, scales_OG: torch.Tensor) -> torch.Tensor:
-    """The matrix [O, 32 * G] in bfloat16, which holds its values exactly.
+    """Return an MXFP4 matrix dequantized to [O, 32 * G] in bfloat16, which holds its values exactly.
 
     Args:
         blocks_OG16: uint8, two values in each byte, the first in the low bits.

@@ -1,4 +1,4 @@
-"""Which quantized format a config.json describes. Imports nothing slow."""
+"""Detects the quantization format that a config.json describes. Imports nothing slow."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ _FP8_OF_MODELOPT = ("FP8", "FP8_PER_CHANNEL_PER_TOKEN")
 
 @dataclass(frozen=True)
 class Quantization:
-    """A format that `DequantizedFiles` reads.
+    """A quantization format that `DequantizedFiles` can read.
 
     Attributes:
         block: the rows and columns that share an FP8 scale, if the config states them.
@@ -24,7 +24,7 @@ class Quantization:
 
 
 def quantization_of(config: Mapping[str, Any]) -> Quantization | None:
-    """Of a model's config.json; None if the weights are not quantized, or are in another format."""
+    """Return the FP8 or bitsandbytes format that a model's config.json describes; None if it describes neither."""
     sections = (each.get(key) for each in (config, config.get("text_config") or {}) for key in CONFIG_KEYS)
     section = next((each for each in sections if each and isinstance(each, Mapping)), {})
     method = section.get("quant_method")
@@ -44,7 +44,7 @@ def modelopt_algorithm(section: Mapping[str, Any]) -> str | None:
 
 
 def modelopt_refusal(algorithm: str) -> str:
-    """Return the error for weights in this format of ModelOpt, if config.json names no format that can be read."""
+    """Return the error message for weights in this ModelOpt format whose config.json names no readable format."""
     if algorithm in _FP8_OF_MODELOPT:
         entry = json.dumps({"quant_method": "modelopt", "quant_algo": algorithm})
         remedy = f'add "quantization_config": {entry} to config.json'
@@ -56,7 +56,10 @@ def modelopt_refusal(algorithm: str) -> str:
 
 
 def quantization_in(model: Path) -> Quantization | None:
-    """The same for a model's folder; None also for a model of another kind, or one whose config cannot be read."""
+    """Return the FP8 or bitsandbytes format that the config.json in a model's folder describes.
+
+    Return None if the weights are unquantized or in another format, or if `model` has no readable config.json.
+    """
     try:
         return quantization_of(json.loads((model / "config.json").read_bytes()))
     except (OSError, ValueError, AttributeError):
@@ -64,7 +67,10 @@ def quantization_in(model: Path) -> Quantization | None:
 
 
 def _of_compressed_tensors(section: Mapping[str, Any]) -> Quantization | None:
-    """Rotated or packed sparse weights look like plain ones, but need more than their scales."""
+    """Return the FP8 format of a compressed-tensors config; None unless its weights are plain, dense FP8.
+
+    Rotated or packed sparse weights look like plain ones, but need more than their scales to be dequantized.
+    """
     schemes = [group.get("weights") or {} for group in (section.get("config_groups") or {}).values()]
     is_fp8 = all((each.get("type"), each.get("num_bits")) == ("float", 8) for each in schemes)
     is_dense = (section.get("sparsity_config") or {}).get("format", "dense") == "dense"
