@@ -1,1 +1,1 @@
-"""What a process needs before its libraries are imported: its rank, a quick start and a quiet terminal."""
+"""Sets up a process before its libraries are imported: its rank, fast imports and a quiet terminal."""

@@ -9,7 +9,10 @@ _may_freeze = False
 
 @contextlib.contextmanager
 def freezing_imports() -> Iterator[None]:
-    """Context manager in which `long_lived_objects` are frozen. Afterwards, all objects are finalized as usual."""
+    """Let `long_lived_objects` freeze objects (`gc.freeze`) within the context, and unfreeze all objects on exit.
+
+    Afterwards, all objects are finalized as usual.
+    """
     global _may_freeze
     _may_freeze = True
     try:
@@ -21,9 +24,10 @@ def freezing_imports() -> Iterator[None]:
 
 @contextlib.contextmanager
 def owning_the_process() -> Iterator[None]:
-    """As `freezing_imports`, for all that a process does: its objects are not collected at its exit either.
+    """Let `long_lived_objects` freeze objects within the context, and freeze all objects (`gc.freeze`) on exit.
 
-    Not for a user's script, whose objects, such as files with buffered output, must be finalized.
+    It wraps all the work of a process, whose objects are then not collected at its exit either. Do not use it for a
+    user's script, whose objects, such as files with buffered output, must be finalized.
     """
     try:
         with freezing_imports():
@@ -34,7 +38,10 @@ def owning_the_process() -> Iterator[None]:
 
 @contextlib.contextmanager
 def long_lived_objects() -> Iterator[None]:
-    """Context manager in which no collection runs. Within `freezing_imports`, later ones skip what exists then."""
+    """Disable garbage collection within the context.
+
+    Within `freezing_imports`, all objects that exist on exit are frozen, so that later collections skip them.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -50,12 +50,14 @@ Consequence = Callable[[Collection[int], Collection[str]], tuple[str, bool]]
 def compare_hosts(
     meeting: Meeting, folder: Path | None, facts: Mapping[str, object], consequence: Consequence
 ) -> HostReport:
-    """Test the folder with real files, compare the facts, and warn of what differs. Collective over the meeting.
+    """Check that all hosts share `folder` and agree on `facts`, warn of differences, and return the report.
+
+    The folder is tested by writing files to it. Collective over the meeting.
 
     Args:
-        folder: that of the run or job. None takes that of the first process.
+        folder: the folder of the run or job. None stands for the first process's folder.
         facts: values that all hosts should have in common, by their names in messages.
-        consequence: of a folder that is not shared.
+        consequence: describes the effect of a folder that is not shared, and says whether the job must stop.
 
     Raises:
         ConfigError: in every process, if results would be lost.
@@ -85,7 +87,10 @@ def compare_hosts(
 
 
 def _ranks_without(folder: Path, meeting: Meeting) -> list[int]:
-    """Return, in the first process, the ranks that do not see its new folder or whose files it does not see there."""
+    """Return, on rank 0, the ranks that do not share `folder` with it; an empty list on other ranks. Collective.
+
+    A rank shares the folder if it sees a subfolder that rank 0 creates, and rank 0 sees the file that it writes there.
+    """
     place = folder / ".lock" / meeting.token  # commands ignore what a killed job leaves in .lock
     if meeting.rank > 0:
         meeting.wait()
@@ -125,7 +130,7 @@ def _appears(paths: list[Path]) -> bool:
 def _verdict(
     meeting: Meeting, folder: Path, missing: list[int], consequence: Consequence
 ) -> tuple[str | None, list[int], list[str]]:
-    """Return the error, if there is one, and the fields of the `HostReport`."""
+    """Return the error message or None, the nodes that do not share the folder, and the warnings about the hosts."""
     hosts, differences = zip(*(json.loads(meeting.store.get(f"host/{x}")) for x in range(meeting.size)), strict=True)
     by_difference = defaultdict(list)
     for host, names in zip(hosts, differences, strict=True):

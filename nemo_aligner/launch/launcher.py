@@ -1,4 +1,4 @@
-"""What torchrun, srun or Lightning tell a process about its job. Works before torch is imported."""
+"""Reads the environment variables in which torchrun, srun or Lightning describe a job. Does not import torch."""
 
 import os
 
@@ -14,14 +14,14 @@ _FIRST_RESERVED_STEP = 0xFFFFFFF0  # SLURM gives these numbers to a batch script
 
 
 def is_first_process() -> bool:
-    """Whether this process has global rank 0, or no launcher has started it."""
+    """Return whether this process has global rank 0, or no launcher has started it."""
     if "RANK" in os.environ:
         return _number("RANK") == 0
     return not any(map(_number, ("LOCAL_RANK", "NODE_RANK", "GROUP_RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK")))
 
 
 def started_layout() -> tuple[int, int] | None:
-    """Return the nodes and the processes per node that torchrun or srun has started; None if neither has.
+    """Return the number of nodes and of processes per node that torchrun or srun has started; None if neither has.
 
     Raises:
         ConfigError: if SLURM has started more tasks on some nodes than on others.
@@ -60,12 +60,15 @@ def _has_slurm_peers() -> bool:
 
 
 def _is_task_of_bash() -> bool:
-    """Return whether this is one of several tasks that run alone, as under `srun bash -c`."""
+    """Return whether this process is one of several SLURM tasks that each run alone, as under `srun bash -c`."""
     return _has_slurm_peers() and not is_slurm_task() and "SLURM_PTY_PORT" not in os.environ
 
 
 def node_and_local_rank(rank: int, per_node: int) -> tuple[int, int]:
-    """Return the place of this process, whose global rank is `rank`. srun may deal out the ranks in any order."""
+    """Return the node index and local rank of this process, whose global rank is `rank`.
+
+    Under srun they come from SLURM's variables, as srun may assign the ranks in any order.
+    """
     return (_number("SLURM_NODEID"), _number("SLURM_LOCALID")) if is_slurm_task() else divmod(rank, per_node)
 
 
@@ -88,7 +91,10 @@ def prepare_launch(is_training: bool = True) -> None:
 
 
 def prepare_slurm() -> None:
-    """Correct the variables of SLURM that NeMo and Lightning would misread. Raises ConfigError as `started_layout`."""
+    """Correct the environment variables of SLURM that NeMo and Lightning would misread.
+
+    Raises ConfigError if SLURM has started more tasks on some nodes than on others.
+    """
     if is_slurm_task():
         os.environ["SLURM_NTASKS_PER_NODE"] = str((started_layout() or (1, 1))[1])  # Lightning refuses --ntasks alone
     elif "SLURM_PROCID" in os.environ and "RANK" not in os.environ:

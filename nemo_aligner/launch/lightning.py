@@ -19,7 +19,10 @@ from nemo_aligner.launch.launcher import is_slurm_task, prepare_slurm, sees_own_
 
 
 class _TaskWithOwnGPU(SLURMEnvironment):
-    """Lightning and NeMo take the local rank for the index of the GPU."""
+    """The SLURM environment of a task that sees only its own GPU.
+
+    It reports local rank 0, because Lightning and NeMo use the local rank as the index of the GPU.
+    """
 
     def local_rank(self) -> int:
         return 0
@@ -33,7 +36,7 @@ def trainer_for_launch(
     Args:
         build: creates the trainer, given further plugins and its argument `devices`.
         devices: the processes per node.
-        timeout_minutes: of every collective; None keeps Lightning's 30 minutes.
+        timeout_minutes: the timeout of every collective; None keeps Lightning's 30 minutes.
     """
     prepare_slurm()
     plugins: list[ClusterEnvironment] = []

@@ -29,7 +29,9 @@ _TOKEN = "nemo_aligner/token"
 
 @dataclass(frozen=True)
 class Meeting:
-    """The processes that a launcher has started. Without a launcher, they are the first process of each node.
+    """The connection between the processes of a multi-node job, with a shared store and a barrier.
+
+    It includes all processes that a launcher has started or, without a launcher, the first process of each node.
 
     Attributes:
         token: a random name that all of them know. It differs in each restart of the job.
@@ -71,11 +73,11 @@ _has_tried = False
 
 
 def meet_hosts(timeout_minutes: float, num_nodes: int = 1) -> Meeting | None:
-    """Connect the job's processes, unless that is done. Returns None at once for a job on one host.
+    """Connect the job's processes on the first call, and return their `Meeting`; None at once for a job on one host.
 
     Args:
         timeout_minutes: how long to wait for a process that starts late.
-        num_nodes: of a job that the user starts on each node, with NODE_RANK and without a launcher.
+        num_nodes: the node count of a job that the user starts on each node, with NODE_RANK and without a launcher.
 
     Raises:
         CommandFailed: if a process does not come, or if the hosts cannot connect.
@@ -95,7 +97,7 @@ def leave_meeting() -> None:
 
 
 def _place(num_nodes: int) -> tuple[int, int, int] | None:
-    """Return this process's rank in the meeting, its size, and the processes per node; None if it takes no part."""
+    """Return this process's rank, the meeting's size, and the processes per node; None if the process takes no part."""
     if (layout := started_layout()) is not None:
         rank = int(os.environ["SLURM_PROCID" if is_slurm_task() else "RANK"])
         return (rank, layout[0] * layout[1], layout[1]) if layout[0] > 1 else None

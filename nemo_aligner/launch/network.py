@@ -30,7 +30,10 @@ def source_address(host: str) -> str | None:
 
 
 def choose_interface(peer: str) -> None:
-    """Make Gloo use the interface that leads to the host `peer`, unless the user or the host's name gives it one."""
+    """Make Gloo use the network interface that leads to the host `peer`.
+
+    Does nothing if GLOO_SOCKET_IFNAME is set, or if this host's name resolves to an address that others can reach.
+    """
     if INTERFACE in os.environ or source_address(socket.gethostname()) or not (address := source_address(peer)):
         return
     for name, addresses in psutil.net_if_addrs().items():

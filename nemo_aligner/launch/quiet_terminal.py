@@ -1,4 +1,4 @@
-"""Which log lines a terminal shows."""
+"""Chooses which log lines the terminal shows."""
 
 import logging
 from logging.handlers import MemoryHandler
@@ -13,16 +13,19 @@ _EARLY.addFilter(lambda record: not _OF_NEMO.handlers)
 
 
 def show_warnings() -> None:
-    """For the start of a command: label our warnings, and keep them for the log of a run. Does not import NeMo."""
+    """Show this library's warnings on the terminal with a label, and buffer them for a run's log files.
+
+    Call it at the start of a command. It does not import NeMo.
+    """
     log.addHandler(ON_TERMINAL)
     log.addHandler(_EARLY)
 
 
 def show_only_notes() -> None:
-    """From now on the terminal shows, of all logs, our notes, warnings and errors, on the first rank.
+    """Limit the terminal's log output to this library's notes, warnings and errors, on the first rank.
 
-    Those of NeMo and Lightning are still written to the files of a run's log folder. Other ranks show only
-    `warn_from_any_rank`.
+    The logs of NeMo and Lightning are still written to the files of a run's log folder. Other ranks show only the
+    messages of `warn_from_any_rank`.
     """
     from nemo.utils import logging as nemo_logging  # here, as commands answer mistakes before they import NeMo
     from nemo.utils.get_rank import is_global_rank_zero
