@@ -1,4 +1,4 @@
-"""`--chat-template`: reads a template from a file or a model, and writes it into a model's archive."""
+"""Implements `--chat-template`: reads a template from a file or a model, and writes it into a model's archive."""
 
 import io
 import json
@@ -33,10 +33,10 @@ _FLAG = "--chat-template"
 
 
 def tokenizer_of_model(path: Path, base_model: str | None = None) -> Any:
-    """The transformers tokenizer of a model of any format, whose weights need not be there.
+    """Load the transformers tokenizer of a model in any format. The model's weights need not be present.
 
     Raises:
-        ConfigError: if it has none in that format.
+        ConfigError: if the model has no tokenizer in the format of transformers.
     """
     path = model_of_run(path, quiet=True) if is_run(path) else path
     path = beginning_of(path) if is_checkpoint(path) else path
@@ -58,7 +58,10 @@ def tokenizer_of_model(path: Path, base_model: str | None = None) -> Any:
 
 
 def starting_tokenizer(path: Path, options: ModelOptions) -> Any:
-    """`tokenizer_of_model`, with the chat template of the options. Raises ConfigError as `_set_template_`."""
+    """Load a model's transformers tokenizer, with its chat template replaced if the options name one.
+
+    Raises ConfigError if the tokenizer or the template cannot be read, or the template does not render a user message.
+    """
     tokenizer = tokenizer_of_model(path, options.base_model)
     if options.chat_template is not None:
         _set_template_(tokenizer, options.chat_template)
@@ -66,10 +69,10 @@ def starting_tokenizer(path: Path, options: ModelOptions) -> Any:
 
 
 def read_template(given: str) -> Template:
-    """The template in a Jinja file, in a JSON file such as tokenizer_config.json, or of a model.
+    """Return the chat template in a Jinja file, in a JSON file such as tokenizer_config.json, or of a model.
 
     Raises:
-        ConfigError: one line, if there is none.
+        ConfigError: with a one-line message, if `given` has no template.
     """
     with naming(_FLAG):
         try:
@@ -98,10 +101,10 @@ def _in_file(path: Path) -> Template | None:
 
 
 def _set_template_(tokenizer: Any, given: str) -> None:
-    """Give a transformers tokenizer the template that `read_template` finds. No token is added.
+    """Set a transformers tokenizer's chat template to the one in the file or model `given`. No token is added.
 
     Raises:
-        ConfigError: also if that does not render a question.
+        ConfigError: if the template cannot be read, or does not render a user message.
     """
     tokenizer.chat_template = read_template(given)
     tools: list | None = [] if isinstance(tokenizer.chat_template, str) else None  # some loop over them without a check
@@ -117,7 +120,10 @@ def _set_template_(tokenizer: Any, given: str) -> None:
 
 
 def warn_of_new_end(archive: Path, token: int | None) -> None:
-    """For a model that is converted already, and whose embeddings therefore stay as they are."""
+    """Warn if the model in `archive` does not stop at `token`, the new template's end-of-turn token.
+
+    This is for a model that is already converted, and whose embeddings therefore stay as they are.
+    """
     tokenizer = load_tokenizer(archive)
     if token is not None and token not in model_end_ids(tokenizer):
         log.warning(
@@ -127,12 +133,12 @@ def warn_of_new_end(archive: Path, token: int | None) -> None:
 
 
 def write_with_template(source: Path, target: Path, given: str) -> None:
-    """Copy an archive, with that template and with the token that ends its turns as an end token.
+    """Copy the archive `source` to `target` with the chat template `given`, whose end-of-turn token becomes an EOS.
 
     `target` is replaced once the copy is complete, and may be `source`.
 
     Raises:
-        ConfigError: as `_set_template_`, or if the archive has no Hugging Face tokenizer.
+        ConfigError: if the template cannot be read or rendered, or if the archive has no Hugging Face tokenizer.
     """
     replaced = _changed_members(source, starting_tokenizer(source, ModelOptions(chat_template=given)))
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
@@ -146,7 +152,7 @@ def write_with_template(source: Path, target: Path, given: str) -> None:
 
 
 def _members(cfg: Any) -> dict[str, str]:
-    """The names of the tokenizer's files in an archive, by their keys in its config."""
+    """Return the names of the tokenizer's files in an archive, by their keys in the archive's config."""
     return {key: str(name).removeprefix(MEMBER) for key, name in (cfg.tokenizer.get("files") or {}).items()}
 
 

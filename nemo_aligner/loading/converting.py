@@ -1,4 +1,4 @@
-"""Conversion of a model to a `.nemo` archive in a process of its own."""
+"""Converts a model to a `.nemo` archive in a subprocess."""
 
 import contextlib
 import json
@@ -22,7 +22,7 @@ _SHOWN_CHARACTERS = 1500
 
 @dataclass(frozen=True)
 class Changes:
-    """What a conversion does beyond changing the format; see `hf_to_nemo.convert`.
+    """The changes that a conversion makes to a model besides its format; see `hf_to_nemo.convert`.
 
     Attributes:
         base: the folder of an adapter's base model.
@@ -37,9 +37,10 @@ NO_CHANGES = Changes()
 
 
 def convert_apart(source: Path, archive: Path, precision: str | None, changes: Changes = NO_CHANGES) -> list[str]:
-    """Write a model of another format as an archive, in a process of its own; returns the conversion's warnings.
+    """Convert the model `source` to a `.nemo` archive in a subprocess, and return the conversion's warnings.
 
-    A conversion computes on the CPU and leaves Megatron set up for that. `precision` is as for `hf_to_nemo.convert`.
+    The subprocess is needed because a conversion computes on the CPU and leaves Megatron set up for that. `precision`
+    is the dtype of the stored weights: "32", "bf16", or None for the source's dtype.
     """
     from nemo_aligner.workers.process import environment_outside_the_job
 
@@ -68,7 +69,10 @@ def _problem_of(done: subprocess.CompletedProcess, source: Path) -> str:
 
 @contextlib.contextmanager
 def _reporting_problem(source: str) -> Iterator[None]:
-    """Context manager that prints an exception for `_problem_of`. Libraries may write to stderr after a traceback."""
+    """Print an exception from within the context to stdout, for the parent process to read, and re-raise it.
+
+    The end of stderr would not do, as libraries may write there after a traceback.
+    """
     try:
         yield
     except Exception as error:
@@ -80,7 +84,10 @@ def _reporting_problem(source: str) -> Iterator[None]:
 
 @owning_the_process()
 def convert_here(source: str, archive: str, precision: str, base: str, end_of_turn: str, layout: str = "") -> None:
-    """Write the archive; say on stderr what is lost with it, and nothing else."""
+    """Convert `source` to a `.nemo` archive in this process, as the entry point of the conversion's subprocess.
+
+    Only the warnings about what the conversion loses go to stderr. An empty argument stands for None.
+    """
     hide_progress()
     with _reporting_problem(source):
         with long_lived_objects():

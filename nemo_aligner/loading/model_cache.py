@@ -28,7 +28,10 @@ _ARCHIVE, _WARNINGS, _CHECKSUMS = "model.nemo", "warnings.json", "checksums"
 
 
 def convert_cached(source: Path, archive: Path, precision: str | None, changes: Changes = NO_CHANGES) -> list[str]:
-    """As `convert_apart`, but a model that is in the cache is not converted again."""
+    """Write the model `source` as a `.nemo` archive, and return the conversion's warnings.
+
+    A model that is in the cache is linked or copied from there, and not converted again.
+    """
     entry = cache_entry(source, precision, changes)
     if entry is None:
         return convert_apart(source, archive, precision, changes)
@@ -44,7 +47,7 @@ def convert_cached(source: Path, archive: Path, precision: str | None, changes: 
 
 
 def cache_entry(source: Path, precision: str | None, changes: Changes = NO_CHANGES) -> Path | None:
-    """The folder with the converted model, which is written if it is missing or damaged.
+    """Return the cache's folder with the converted model, converting it first if the entry is missing or damaged.
 
     Returns:
         None if the cache is full or read-only.
@@ -78,12 +81,12 @@ def cache_entry(source: Path, precision: str | None, changes: Changes = NO_CHANG
 
 
 def files_of(model: Path) -> list[Path]:
-    """The file itself, or those in the folder."""
+    """Return `model` alone if it is a file, or else the files directly in that folder, sorted."""
     return [model] if model.is_file() else sorted(filter(Path.is_file, model.iterdir()))
 
 
 def _unquantized_size(files: list[Path], model: Path) -> int:
-    """An upper bound, in bytes."""
+    """Return an upper bound, in bytes, on the size of the model's files after dequantization."""
     return sum(file.stat().st_size for file in files) * (1 if quantization_in(model) is None else 4)
 
 
@@ -99,7 +102,10 @@ def _checksums(entry: Path) -> str:
 
 
 def _key(files: list[Path], precision: str | None, changes: Changes) -> str:
-    """Changes with the model's files and with the converter. A copy may keep a file's mtime, but not its ctime."""
+    """Return a cache key that changes with the model's files, the conversion options and the converter's code.
+
+    It uses each file's ctime, because a copy may keep a file's mtime but not its ctime.
+    """
     states = [(str(file.absolute()), (found := file.stat()).st_size, found.st_ctime_ns) for file in files]
     options = (precision, changes.end_of_turn, changes.expert_lora_layout)
     digest = hashlib.sha256(repr((states, options, __version__)).encode(errors="backslashreplace"))
@@ -109,7 +115,7 @@ def _key(files: list[Path], precision: str | None, changes: Changes) -> str:
 
 
 def _evict(cache: Path) -> None:
-    """Keep the `MAX_MODELS` complete entries that were used last, and conversions that may still be running."""
+    """Delete all cache entries but the `MAX_MODELS` most recently used, and conversions that may still be running."""
     with contextlib.suppress(FileNotFoundError):  # another process is evicting, too
         used_at = {entry: entry.stat().st_mtime for entry in cache.iterdir()}
         complete = sorted((entry for entry in used_at if (entry / _WARNINGS).exists()), key=used_at.__getitem__)

@@ -1,4 +1,4 @@
-"""How a named model is to be changed before it is used. Imports nothing slow."""
+"""The options that change a model before it is used. Imports nothing slow."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
@@ -12,9 +12,10 @@ EXPERT_LORA_LAYOUT = "pretrained_checkpoint.expert_lora_layout"
 
 @dataclass(frozen=True)
 class ModelOptions:
-    """
+    """The user's options for loading a model.
+
     Attributes:
-        base_model: takes the place of the one that a PEFT adapter names. Other models ignore it.
+        base_model: replaces the base model that a PEFT adapter names. Other models ignore it.
         chat_template: a file or a model, whose chat template replaces the model's own.
         expert_lora_layout: the order in which an adapter stores its weights for fused experts.
     """
@@ -25,7 +26,7 @@ class ModelOptions:
 
     @classmethod
     def of(cls, cfg: Mapping[str, Any]) -> "ModelOptions":
-        """Those in a run's config."""
+        """Read the options from the section `pretrained_checkpoint` of a run's config."""
         section = cfg.get("pretrained_checkpoint") or {}
         return cls(*(section.get(field.name) or None for field in fields(cls)))
 

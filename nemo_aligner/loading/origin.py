@@ -1,4 +1,4 @@
-"""Checks a model's name and options, and says what is made of that model. Imports neither torch nor NeMo."""
+"""Checks a model's options, and describes how loading changes that model. Imports neither torch nor NeMo."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -30,10 +30,10 @@ def check_options(models: Sequence[str | Path], options: ModelOptions) -> None:
 
 
 def origin_in_words(model: str | Path, options: ModelOptions, path: Path | None = None) -> Iterator[str]:
-    """A line for each way in which the model that is used differs from the files that `model` names.
+    """Yield message lines on how the loaded model differs from its files: merged, dequantized, or another template.
 
     Args:
-        path: where these are, if that is known.
+        path: the local path of the model's files, if it is known.
     """
     path = path or local_model(model, needs_weights=False)
     base = base_of(path, options.base_model, needs_weights=False)

@@ -1,4 +1,4 @@
-"""A model's config in NeMo's terms, and its tokenizer, read without its weights."""
+"""Reads a model's config, in NeMo's terms, and its tokenizer, without reading its weights."""
 
 import atexit
 import functools
@@ -27,7 +27,7 @@ from nemo_aligner.models.restore import load_checkpoint_model_config
 
 
 def config_and_tokenizer(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Path:
-    """Where they are, without downloading weights.
+    """Return the path that holds a model's config and tokenizer, without downloading weights.
 
     A run or a checkpoint has them in the model that it started from, and an adapter in its base model. For a tokenizer
     that follows an adapter and the options, see `tokenizer_path`.
@@ -44,7 +44,7 @@ def config_and_tokenizer(model: str | Path, options: ModelOptions = NO_OPTIONS) 
 
 
 def tokenizer_path(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Path:
-    """Where `load_tokenizer` finds the tokenizer and the end tokens that the converted model will have.
+    """Return the path from which `load_tokenizer` loads the tokenizer and EOS tokens of the model after conversion.
 
     Raises:
         ConfigError: if the options do not fit the model.
@@ -66,7 +66,7 @@ def _scratch_folder() -> str:
 
 
 def stored_config(model: Path) -> DictConfig:
-    """The config of a `.nemo` archive, a Hugging Face folder or a GGUF file.
+    """Return the model config, in NeMo's terms, of a `.nemo` archive, a Hugging Face folder or a GGUF file.
 
     Raises:
         ConfigError: if it cannot be read, or the architecture is not supported.

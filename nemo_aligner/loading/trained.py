@@ -1,4 +1,4 @@
-"""What a run has trained: which checkpoint its folder stands for, and a checkpoint as a model."""
+"""Finds the checkpoint that a run's folder stands for, and converts a checkpoint to a model's archive."""
 
 import contextlib
 import tempfile
@@ -20,12 +20,12 @@ from nemo_aligner.words import step_name
 
 
 def model_of_run(run: Path, quiet: bool = False) -> Path:
-    """The checkpoint that was best on held-out prompts or, if none was kept as such, the last model.
+    """Return a run's best checkpoint in validation or, if it kept none, its last checkpoint or archive.
 
-    Says which, unless `quiet`.
+    The choice is shown on the terminal, or only logged if `quiet`.
 
     Raises:
-        ConfigError: if there is none yet.
+        ConfigError: if the run has not saved a model yet.
     """
     best, say = best_checkpoint(run), log.info if quiet else note
     if best is not None:
@@ -45,7 +45,7 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
     """Write the model of a checkpoint as an archive, with its adapters merged into it.
 
     Raises:
-        ConfigError: one line, if it is damaged, or the model that its run began with is gone.
+        ConfigError: with a one-line message, if the checkpoint is damaged or the model that its run began with is gone.
     """
     began_with, has_adapters = _unmerged(checkpoint, archive)
     if has_adapters:
@@ -58,7 +58,11 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
 
 @contextlib.contextmanager
 def base_and_adapters(checkpoint: Path) -> Iterator[tuple[Path, Path | None]]:
-    """Context manager: a checkpoint as an archive and None, or as the archives of its base model and its adapters."""
+    """Convert a checkpoint to a temporary archive, and yield the paths of the model and of its adapters.
+
+    For a checkpoint of adapters, these are the base model's archive and the temporary archive. For a full model, they
+    are the temporary archive and None.
+    """
     with tempfile.TemporaryDirectory() as folder:
         with waiting(f"converting {checkpoint}"):
             began_with, has_adapters = _unmerged(checkpoint, archive := Path(folder, "model.nemo"))
@@ -66,14 +70,17 @@ def base_and_adapters(checkpoint: Path) -> Iterator[tuple[Path, Path | None]]:
 
 
 def _unmerged(checkpoint: Path, archive: Path) -> tuple[Path, bool]:
-    """Write the checkpoint's weights as an archive; returns its base model, and whether they are adapters."""
+    """Write a checkpoint's weights as an archive. Return its base model's path, and whether it holds adapters."""
     began_with = beginning_of(checkpoint)
     write_archive(checkpoint, archive, like=began_with)
     return began_with, holds_adapters(archive)
 
 
 def beginning_of(checkpoint: Path) -> Path:
-    """The archive that the run of a checkpoint began with. The run may have been moved since, with what it has kept."""
+    """Return the path of the archive that a checkpoint's run began with.
+
+    If the run has been moved since, the archive is looked for in the `_pretrained` folder next to the run's folder.
+    """
     began_with = read_run_state(checkpoint).get("settings", {}).get(PRETRAINED)
     if began_with is None:
         raise ConfigError(f"{checkpoint} does not name its base model; give the run's .nemo archive instead")
