@@ -27,7 +27,7 @@ Answer = Tensors | Exception
 
 
 class ServerFailure(RuntimeError):
-    """The server cannot go on; to be raised while requests are answered."""
+    """A fatal error that stops the server when the function that answers requests raises it."""
 
 
 def serve(
@@ -46,12 +46,12 @@ def serve(
     Args:
         answer: takes the inputs of all merged requests, returns outputs or an exception for each of them, in order. A
             `ValueError` is the client's fault (400), any other exception the server's (500). Called in this thread.
-        inputs, outputs: the tensors. Inputs of different widths are merged too.
+        inputs, outputs: the specs of the tensors. Requests with inputs of different widths are merged too.
         max_queue_delay_microseconds: how long a request waits for others.
-        preferred_batch_sizes: numbers of rows; once the largest is there, no request waits.
+        preferred_batch_sizes: numbers of rows; once the queued requests reach the largest, they stop waiting.
 
     Raises:
-        ServerFailure: what `answer` has raised.
+        ServerFailure: if `answer` raises it.
     """
     requests = _Requests(max_queue_delay_microseconds / 1e6, max(preferred_batch_sizes, default=MAX_BATCH))
     config = {
@@ -81,7 +81,7 @@ def _described(spec: TensorSpec) -> dict:
 
 @contextmanager
 def _stop_signals() -> Iterator[None]:
-    """Within the context SIGINT and SIGTERM raise `KeyboardInterrupt`."""
+    """Make SIGINT and SIGTERM raise `KeyboardInterrupt` within the context."""
 
     def interrupt(signum: int, frame: object) -> None:
         raise KeyboardInterrupt
@@ -111,8 +111,8 @@ class _Requests:
     """Hands requests from the thread that reads them to the one that answers them.
 
     Args:
-        max_delay_s: how long one waits for others.
-        enough_rows: with so many, none waits.
+        max_delay_s: how long a request waits for others to be batched with.
+        enough_rows: the number of rows at which a batch is answered without further waiting.
     """
 
     def __init__(self, max_delay_s: float, enough_rows: int):
@@ -122,7 +122,7 @@ class _Requests:
         self._is_closed = False
 
     def submit(self, inputs: Tensors) -> Future[Answer]:
-        """Queue a request. Raises `Refused` once the server has stopped."""
+        """Queue a request, and return the future of its answer. Raises `Refused` once the server has stopped."""
         waiting = _Waiting(inputs)
         self._queue.put(waiting)
         if self._is_closed:  # perhaps after `close` has looked for those that wait
@@ -130,7 +130,7 @@ class _Requests:
         return waiting.answer
 
     def answer_next(self, answer: Callable[[list[Tensors]], list[Answer]], statistics: Statistics) -> None:
-        """Wait for a request, and answer it with those that arrive soon after it."""
+        """Wait for a request, and answer it in one batch with the requests that arrive soon after it."""
         while not self._answering:
             with suppress(Empty):  # a signal ends no wait if it comes just before it, or to another thread
                 self._answering = [self._queue.get(timeout=0.5)]
@@ -171,10 +171,10 @@ def _stopped() -> Refused:
 
 
 def check_port_is_free(address: str, port: int) -> None:
-    """Check the port early, before a model is loaded.
+    """Check that this process can listen at the address and port, so that it fails before a model is loaded.
 
     Raises:
-        ConfigError: one line, if this process cannot listen there.
+        ConfigError: with a one-line message, if it cannot.
     """
     try:
         with socket.socket() as probe:

@@ -9,12 +9,12 @@ import numpy as np
 
 from nemo_aligner.servers.wire import HEADER_SIZE, pack, unpack
 
-# In which a server takes a connection and says whether it is ready, however busy it is.
+# The time within which a server accepts a connection and says whether it is ready, however busy it is.
 READY_TIMEOUT_S = 10.0
 
 
 class ErrorStatus(Exception):
-    """The server's answer is an error, with this HTTP status."""
+    """Raised when the server responds with an error; `status` is the HTTP status."""
 
     def __init__(self, status: int, message: str):
         super().__init__(message)
@@ -22,10 +22,12 @@ class ErrorStatus(Exception):
 
 
 class ModelConnection:
-    """Asks for one model. A context manager; its methods raise `ErrorStatus`, `OSError` and `HTTPException`.
+    """An HTTP connection to one model of a server, used as a context manager.
+
+    Its methods raise `ErrorStatus`, `OSError` and `HTTPException`.
 
     Args:
-        timeout_s: how long to wait for an answer, or for a piece of one; `TimeoutError` then.
+        timeout_s: how long to wait for a response, or for its next part, before `TimeoutError` is raised.
     """
 
     def __init__(self, ip: str, port: int, model_name: str, timeout_s: float):
@@ -48,7 +50,7 @@ class ModelConnection:
         self._connection.close()
 
     def is_ready(self) -> bool:
-        """Whether the server has the model."""
+        """Return whether the server reports the model as ready."""
         try:
             self._ask("GET", "/ready")
         except ErrorStatus:
@@ -56,7 +58,7 @@ class ModelConnection:
         return True
 
     def input_names(self) -> Collection[str]:
-        """Names of the tensors that the model takes."""
+        """Ask the server for the names of the model's input tensors, and return them."""
         try:
             header, _ = self._ask("GET", "/config")
         except ErrorStatus as error:  # as Triton answers while it loads a model
@@ -64,7 +66,7 @@ class ModelConnection:
         return {tensor["name"] for tensor in json.loads(header)["input"]}
 
     def infer(self, inputs: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """The outputs for a batch; each tensor has the dimension of the batch first. Texts are bytes."""
+        """Send a batch to the model, and return its outputs. The batch dimension comes first, and texts are bytes."""
         descriptions, content = pack(inputs)
         header = json.dumps({"inputs": descriptions, "parameters": {"binary_data_output": True}}).encode()
         answer, content = self._ask("POST", "/infer", header + content, {HEADER_SIZE: str(len(header))})
@@ -73,7 +75,7 @@ class ModelConnection:
     def _ask(
         self, method: str, route: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> tuple[bytes, bytes]:
-        """The JSON of the answer, and what stands behind it."""
+        """Send a request to one of the model's routes, and return the response's JSON header and its binary data."""
         if self._connection.sock is None:  # closed by the server; http.client would reconnect with the short timeout
             self._connect()
         self._connection.request(method, self._route + route, body, dict(headers))
@@ -89,5 +91,5 @@ def _message(content: bytes) -> str:
     text = content.decode(errors="replace")
     try:
         return str(json.loads(text)["error"])
-    except (ValueError, KeyError, TypeError):  # that of a proxy, for example
+    except (ValueError, KeyError, TypeError):  # such as a proxy's error page
         return text

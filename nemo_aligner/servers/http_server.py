@@ -1,6 +1,6 @@
-"""The KServe v2 protocol over HTTP, as Triton's clients speak it: routes, errors, and limits of what is read.
+"""An HTTP server for the KServe v2 protocol, as Triton's clients speak it: routes, errors, and request size limits.
 
-A request is refused with one line before anything is allocated for what it merely declares.
+An invalid request is rejected with a one-line error before any memory is allocated for the sizes that it declares.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ Tensors = dict[str, np.ndarray]
 
 
 class Refused(Exception):
-    """A request that is answered with an error and this HTTP status."""
+    """Raised to reject a request with an error message and this HTTP status."""
 
     def __init__(self, status: int, reason: str):
         super().__init__(reason)
@@ -44,7 +44,7 @@ class HttpServer:
     """Serves one model with aiohttp, in a thread of its own.
 
     Args:
-        config: of the model, as Triton's clients read it.
+        config: the model's configuration, as Triton's clients read it.
         submit: queues the inputs of a request; its future gives the outputs, or the exception to answer with.
     """
 
@@ -74,7 +74,7 @@ class HttpServer:
 
     @contextmanager
     def running(self, address: str, port: int) -> Iterator[int]:
-        """Accept requests within the context; gives the port, which the system chooses if it is 0."""
+        """Accept requests within the context, and yield the port, which the system chooses if `port` is 0."""
         app = web.Application(client_max_size=MAX_BODY_BYTES)
         app.router.add_route("*", "/{path:.*}", self._handle)
         runner = web.AppRunner(app, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S, shutdown_timeout=_SHUTDOWN_S)
@@ -126,7 +126,7 @@ class HttpServer:
 
 
 async def _read_body(request: web.Request) -> bytes:
-    """The body, whether chunked or compressed; the size limit holds for what that expands to."""
+    """Return a request's body, which may be chunked or compressed. The size limit applies to the decoded body."""
     too_large = Refused(413, f"the body has more than {MAX_BODY_BYTES} bytes")
     if (request.content_length or 0) > MAX_BODY_BYTES:
         raise too_large
@@ -150,7 +150,9 @@ def _in_words(error: Exception) -> str:
 
 
 def read_header(body: bytes, header_size: str | None) -> tuple[dict, bytes]:
-    """The JSON header and the contents behind it; without `header_size` the whole body is the header.
+    """Split a request's body into its parsed JSON header and the binary data after it, and return both.
+
+    Without `header_size`, the whole body is the header.
 
     Raises:
         Refused: the size is not a number or exceeds the body, or the header is no JSON object.
@@ -172,10 +174,10 @@ def read_header(body: bytes, header_size: str | None) -> tuple[dict, bytes]:
 
 
 def read_inputs(header: dict, content: bytes, specs: dict[str, TensorSpec]) -> Tensors:
-    """The tensors of a request.
+    """Check a request's input tensors against `specs`, and return them decoded, by name.
 
     Raises:
-        ValueError: one line, if they are not as `specs` have them.
+        ValueError: with a one-line message, if the tensors do not match `specs`.
     """
     tensors = header.get("inputs")
     if not isinstance(tensors, list) or not tensors or not all(isinstance(tensor, dict) for tensor in tensors):
@@ -202,10 +204,10 @@ def read_inputs(header: dict, content: bytes, specs: dict[str, TensorSpec]) -> T
 
 
 def wanted_outputs(header: dict, specs: Sequence[TensorSpec]) -> tuple[list[str], dict[str, bool]]:
-    """Names of the outputs that a request asks for, and whether it wants each in binary.
+    """Return the names of the outputs that a request asks for, and whether it wants each of them in binary.
 
     Raises:
-        ValueError: one line, if there is no such output.
+        ValueError: with a one-line message, if the request names an unknown output.
     """
 
     def binary(of: dict, key: str, default: bool) -> bool:

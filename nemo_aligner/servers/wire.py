@@ -1,6 +1,6 @@
-"""Tensors as the KServe v2 protocol sends them over HTTP: described in a JSON header, with their contents behind it.
+"""Encodes and decodes tensors for the KServe v2 protocol over HTTP: a JSON header, followed by their binary data.
 
-Contents may also stand in the header, as JSON values. Symbols: B rows of a request.
+The data may also be in the header, as JSON values. Symbols: B rows of a request.
 """
 
 import math
@@ -27,10 +27,10 @@ _STRINGS = "BYTES"
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """A tensor that a server takes or answers.
+    """The name, shape and dtype of one of a server's input or output tensors.
 
     Attributes:
-        shape: of a row, without the dimension B; -1 is any size.
+        shape: the shape of one row, without the dimension B; -1 is any size.
         dtype: a type of numpy's, or `bytes`.
         optional: a request may lack it.
     """
@@ -47,7 +47,7 @@ class TensorSpec:
 
 
 def pack(tensors: Mapping[str, np.ndarray]) -> tuple[list[dict], bytes]:
-    """Descriptions for the header, and the contents behind it.
+    """Encode tensors, and return their descriptions for the JSON header and the binary data that follows it.
 
     Args:
         tensors: numbers, or texts as `str` or UTF-8 bytes, in arrays of these or of objects.
@@ -65,10 +65,12 @@ def pack(tensors: Mapping[str, np.ndarray]) -> tuple[list[dict], bytes]:
 
 
 def unpack(descriptions: Sequence[Mapping], content: bytes) -> dict[str, np.ndarray]:
-    """The tensors by name; texts are arrays of objects, which are bytes.
+    """Decode tensors from their descriptions and binary data, and return them by name.
+
+    Texts become object arrays of bytes.
 
     Raises:
-        ValueError: one line, if descriptions and contents do not belong together.
+        ValueError: with a one-line message, if the descriptions do not match the data.
     """
     tensors, start = {}, 0
     for description in descriptions:
@@ -90,7 +92,7 @@ def unpack(descriptions: Sequence[Mapping], content: bytes) -> dict[str, np.ndar
 
 
 def as_json(tensors: Mapping[str, np.ndarray]) -> list[dict]:
-    """Descriptions with the contents in them, for clients that do not read binary ones."""
+    """Return the tensors' descriptions with their data inline as JSON, for clients that do not read binary data."""
     return [
         {
             "name": name,
@@ -114,7 +116,7 @@ def _from_bytes(description: Mapping, content: bytes) -> np.ndarray:
     dtype = _dtype(description)
     if len(content) % dtype.itemsize:
         raise ValueError(f"{description['name']} has {len(content)} bytes, which are no whole number of {datatype}")
-    return np.frombuffer(content, dtype).copy()  # which can be written to
+    return np.frombuffer(content, dtype).copy()  # the copy is writable
 
 
 def _strings(name: str, content: bytes) -> Iterator[bytes]:
@@ -151,7 +153,7 @@ def _dtype(description: Mapping) -> np.dtype:
 
 
 def _objects(values: Iterable[bytes]) -> np.ndarray:
-    """An array of one dimension, whatever the values look like."""
+    """Return the byte strings as a one-dimensional object array, whatever their lengths."""
     values = list(values)
     array: np.ndarray = np.empty(len(values), dtype=object)
     array[:] = values
