@@ -22,7 +22,10 @@ _FINE_TICK_S, _COARSE_TICK_S = 0.02, 2.0
 
 
 class Version(NamedTuple):
-    """Changes with every write to a file: a program can restore the modification time, but not the change time."""
+    """The file status that identifies one version of a file's content.
+
+    It changes with every write: a program can restore the modification time, but not the change time.
+    """
 
     device: int
     inode: int
@@ -35,23 +38,23 @@ _known: dict[tuple[Path, Version], str] = {}
 
 
 def version_of(file: Path) -> Version:
-    """Raises OSError if the file does not exist."""
+    """Return a file's current `Version`, from its status. Raises OSError if the file does not exist."""
     status = file.stat()
     return Version(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
 
 def checksums(files: Sequence[Path]) -> list[str]:
-    """The hexadecimal SHA-256 of each file. Raises OSError if one cannot be read."""
+    """Return the hexadecimal SHA-256 of each file. Raises OSError if one cannot be read."""
     with hashing(files) as result:
         return result()
 
 
 @contextlib.contextmanager
 def hashing(files: Sequence[Path]) -> Iterator[Callable[[], list[str]]]:
-    """Context manager that hashes files in the background. Leaving it, as by Ctrl-C, stops that at once.
+    """Hash files in background threads within the context. Leaving it, as by Ctrl-C, stops the hashing at once.
 
     Yields:
-        A function that waits for the result of `checksums`.
+        A function that waits for the threads, and returns the hexadecimal SHA-256 of each file.
     """
     is_cancelled = threading.Event()
     is_large = sum(version_of(file).size for file in files if _key(file) not in _known) >= _ANNOUNCED_BYTES
@@ -69,7 +72,10 @@ def hashing(files: Sequence[Path]) -> Iterator[Callable[[], list[str]]]:
 
 
 def _key(file: Path) -> tuple[Path, Version]:
-    """Includes the path, because some network file systems report the same inode for all files."""
+    """Return the key under which a file's checksum is cached: its absolute path and its version.
+
+    The path is included because some network file systems report the same inode for all files.
+    """
     return file.absolute(), version_of(file)
 
 
@@ -84,12 +90,15 @@ def _checksum(file: Path, is_cancelled: threading.Event) -> str:
                     raise CancelledError
                 digest.update(block)
         if _key(file) != key or is_cancelled.is_set():
-            return digest.hexdigest()  # it may not be that of this version
+            return digest.hexdigest()  # not cached, as it may not be this version's checksum
         _known[key] = digest.hexdigest()
     return _known[key]
 
 
 def _seconds_until_writes_show(version: Version) -> float:
-    """A second write within the same tick of the clock would leave the version as it is."""
+    """Return how many seconds remain until another write to the file would change its version.
+
+    A second write within the same tick of the file system's clock would leave the version as it is.
+    """
     tick = _FINE_TICK_S if version.changed_ns % 10**9 else _COARSE_TICK_S
     return min(tick, max(0.0, version.changed_ns / 1e9 + tick - time.time()))

@@ -1,4 +1,4 @@
-"""A command's hold on the folder of its run or job, from its first check to its exit code. Imports no torch."""
+"""Locks the folder of a command's run or job, from its first check until it exits. Does not import torch."""
 
 import contextlib
 import errno
@@ -18,7 +18,10 @@ from nemo_aligner.storage.run_lock import LOCK, lock_folder, name_holder
 
 @contextlib.contextmanager
 def explaining_a_full_disk(advice: str) -> Iterator[None]:
-    """Context manager that turns a full disk into a `CommandFailed`; `advice` follows "make room, and"."""
+    """Turn a full-disk OSError within the context into `CommandFailed`, whose message ends with `advice`.
+
+    `advice` follows the words "make room, and".
+    """
     try:
         yield
     except OSError as error:
@@ -29,10 +32,14 @@ def explaining_a_full_disk(advice: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def failing(advice: str, legacy_exit_codes: bool = False) -> Iterator[None]:
-    """As `explaining_a_full_disk`, for work that has changed files: a `ConfigError` in it is no longer a refusal.
+    """Turn a full disk or a `ConfigError` within the context into `CommandFailed`.
+
+    It wraps work that has changed files, where a `ConfigError` no longer means that the command was rejected. An error
+    with its own exit code is raised unchanged.
 
     Args:
-        legacy_exit_codes: such an error keeps the exit code 2, as before 0.6.0.
+        advice: follows "make room, and" in the message for a full disk.
+        legacy_exit_codes: a `ConfigError` keeps the exit code 2, as before 0.6.0.
     """
     try:
         with explaining_a_full_disk(advice):
@@ -56,7 +63,7 @@ class Claim:
     Only global rank 0 locks or writes anything.
 
     Args:
-        record: the file of `outputs`.
+        record: the JSON file in which `outputs` records the files that the command has written.
         flag: the option that names the folder, for messages.
 
     Raises:
@@ -80,12 +87,16 @@ class Claim:
         return self
 
     def claim_output(self, path: Path, is_resumed: bool = False) -> None:
-        """As `Outputs.claim`, with a warning if the output will go beside its place."""
+        """Reserve `path` as an output, on rank 0, and warn if it is taken so that the result will go next to it.
+
+        Raises ConfigError if `path` cannot be written, or if it is taken and no earlier start has claimed it.
+        `is_resumed` says that an earlier start has claimed it, although the record does not say so.
+        """
         if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
             log.warning(f"{path} was changed or replaced, so it is kept; the new result will be written beside it")
 
     def accept(self) -> None:
-        """All checks have passed: from here on, the command may change files."""
+        """Mark all checks as passed, so that the command may change files. Save the lock's holder and the claims."""
         self.is_accepted = True
         if is_first_process():
             if self._descriptor is not None:

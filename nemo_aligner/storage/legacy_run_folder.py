@@ -1,4 +1,4 @@
-"""The folders of runs that `megatron-rs train` began before 0.6.0, without a folder of state files."""
+"""Supports the folders of runs that `megatron-rs train` began before 0.6.0, which have no folder of state files."""
 
 from pathlib import Path
 
@@ -10,17 +10,24 @@ _COMMENTS = ("# These values were chosen automatically", "# To set one yourself"
 
 
 def lacks_own_state(settings: Path) -> bool:
-    """Whether a run with this state file began before 0.6.0. That version left no word of it, but kept the YAML."""
+    """Return whether the run whose state file is `settings` began before 0.6.0.
+
+    That is so if the file is missing, or if `RELEASED_SETTINGS` is next to it: version 0.6.0 did not record the origin
+    of a run that it resumed, but kept the run's YAML.
+    """
     return not settings.exists() or settings.with_name(RELEASED_SETTINGS).exists()
 
 
 def is_annotated(text: str) -> bool:
-    """Whether a user has commented on a run's YAML. It had no checksum, and only the comment on `automatic`."""
+    """Return whether a user has added comments to the YAML of a run from before 0.6.0.
+
+    Such a file had no checksum, and its only generated comment was the one on `automatic`.
+    """
     return any("#" in line and not line.startswith(_COMMENTS) for line in text.splitlines())
 
 
 def adopt_output(output: Path, folder: Path, outputs: Outputs) -> None:
-    """Count the unchanged files of the run's `--output` as its own.
+    """Record the unchanged files of a legacy run's `--output` in `outputs` as the run's own.
 
     The run recorded the output's modification time, in a file that later starts moved away.
     """
@@ -31,6 +38,6 @@ def adopt_output(output: Path, folder: Path, outputs: Outputs) -> None:
 
 
 def converted_model(model: str | Path, folder: Path) -> Path | None:
-    """The run's copy of its model under the name that version 0.1.0 gave it, if there is one in `folder`."""
+    """Return the path of the run's converted model in `folder`, as version 0.1.0 named it; None if there is none."""
     path = folder / f"{Path(model).stem}.nemo"
     return path if path.exists() else None

@@ -28,19 +28,19 @@ from nemo_aligner.storage.checksums import checksums, hashing
 from nemo_aligner.stored_files import read_record, write_record
 
 Checksums = dict[str, str]  # by the path of each file within an output; "." for an output that is a file
-# The files of an export that users are meant to edit, each with the name that ours gets beside theirs
+# The files of an export that users are meant to edit, each with the name that ours gets next to an edited one
 _SPARE_NAMES = {CARD: SPARE_CARD, MODELFILE: SPARE_MODELFILE}
 _EDITABLE = {*_SPARE_NAMES, *_SPARE_NAMES.values()}
 
 
 class Outputs:
-    """The outputs of one run or job. The caller holds the lock of the folder that has the record.
+    """Tracks and publishes the outputs of one run or job. The caller holds the lock of the record's folder.
 
     Args:
         record: a JSON file, which need not exist yet; None for a command that cannot be resumed.
 
     Attributes:
-        displaced: where outputs have gone whose places were taken, by the paths that were asked for.
+        displaced: the actual path of each output whose requested path was taken, by the requested path.
         has_written: this command has published something.
     """
 
@@ -53,7 +53,9 @@ class Outputs:
         self._sources: dict[str, str] = stored.get("sources", {})
 
     def claim(self, path: Path, flag: str = "--output", is_resumed: bool = False) -> bool:
-        """Note that the command will write `path`. Changes no file; `save` stores the claim.
+        """Reserve `path` as an output of this command, and return whether it is available.
+
+        No file changes; `save` stores the claim.
 
         Args:
             is_resumed: an earlier start has claimed it, although the record does not say so.
@@ -76,15 +78,15 @@ class Outputs:
         return is_available
 
     def adopt(self, path: Path, files: Checksums | None = None) -> None:
-        """Count these files of `path` as the run's own; by default, all that it has now."""
+        """Record `files` of the output at `path` as the run's own; by default, all files that it has now."""
         self._written[self._key(path)] = [checksums_in(path) if files is None else files]
 
     def has_record_of(self, path: Path) -> bool:
-        """Whether it is known what was written there."""
+        """Return whether the record has checksums of files that the run has written at `path`."""
         return self._key(path) in self._written
 
     def disown(self) -> None:
-        """For a new run in the folder of another one, whose outputs must stay."""
+        """Forget the recorded outputs, so that a new run in another run's folder does not replace them."""
         self._claimed = [] if self._written else self._claimed
         self._written, self._sources = {}, {}
 
@@ -95,7 +97,7 @@ class Outputs:
             write_record(self._record, content)
 
     def holds(self, path: Path, source: str) -> bool:
-        """Whether `path` is a complete and unchanged output that was made from `source`."""
+        """Return whether `path` is a complete and unchanged output that was made from `source`."""
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
@@ -105,7 +107,7 @@ class Outputs:
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
-        """The outputs that were published with a `source`, and that still have a file as it was named then."""
+        """Yield the path of each output that was published with a `source` and still has one of its files."""
         assert self._record is not None
         for key in self._sources:
             for separator in re.finditer(" of ", key):  # which a name can contain, too
@@ -115,7 +117,10 @@ class Outputs:
 
     @contextlib.contextmanager
     def staging(self, path: Path) -> Iterator[Path]:
-        """Context manager for a temporary path with the same name, from which `publish` can rename to `path`."""
+        """Yield a temporary path with the same name as `path`, from which `publish` can rename an output into place.
+
+        Whatever is left at the temporary path is removed on exit.
+        """
         owner = str(self._record.resolve()) if self._record is not None else f"{os.uname().nodename} {os.getpid()}"
         # A folder may be a mount point or a link to another file system.
         parent = path if path.is_dir() and self._is_available(path) else path.parent
@@ -132,7 +137,7 @@ class Outputs:
                     each.rmdir()
 
     def publish(self, staged: Path, path: Path, source: str | None = None, files: Checksums | None = None) -> Path:
-        """Move a file or folder to `path` or, if that is taken, to NAME-2, NAME-3 and so on. Returns where it is.
+        """Move a staged file or folder to `path` or, if that is taken, to NAME-2, NAME-3 and so on. Return its path.
 
         Args:
             staged: from `staging`. If nothing was written there, an earlier version of the output is removed.
@@ -164,17 +169,17 @@ class Outputs:
 
     @contextlib.contextmanager
     def writing(self, path: Path) -> Iterator[Path]:
-        """As `staging`, followed by `publish` if there was no error."""
+        """Yield a temporary path, and publish what was written there as `path` unless the context raises."""
         with self.staging(path) as staged:
             yield staged
             self.publish(staged, path)
 
     def place_of(self, path: Path) -> Path:
-        """Where the output that was asked for at `path` is."""
+        """Return the actual path of the output that was requested at `path`, which differs if `path` was taken."""
         return self.displaced.get(path, path)
 
     def withdraw(self, path: Path) -> None:
-        """Remove the files of an output that are as the run wrote them."""
+        """Remove the files of the output at `path` that are unchanged since the run wrote them."""
         for name in self._own_files(path):
             (path / name).unlink()
 
@@ -204,7 +209,7 @@ class Outputs:
         return True
 
     def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
-        """Whether it is free, an empty folder, or an output in which others have changed only `_EDITABLE` files."""
+        """Return whether `path` is free, an empty folder, or our own output with only `_EDITABLE` files changed."""
         if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
             return True
         own = self._own_files(path) if own is None else own
@@ -223,7 +228,11 @@ class Outputs:
         return {name for name, digest in present.items() if any(x.get(name) == digest for x in versions + renamed)}
 
     def _key(self, path: Path) -> str:
-        """Both relative paths between output and record: a project can be moved, but a copy of a run owns nothing."""
+        """Return the key of an output in the record: the relative paths from the record to the output and back.
+
+        With both paths, a project can be moved, but a copy of a run owns nothing. Without a record, the key is the
+        absolute path.
+        """
         if self._record is None:
             return str(path.absolute())
         own, parent = self._record.parent.resolve(), path.parent.resolve()
@@ -231,7 +240,7 @@ class Outputs:
 
 
 def checksums_in(path: Path) -> Checksums:
-    """The checksums of a file, or of all files in a folder."""
+    """Return the checksums of all files in a folder by their relative paths, or of a single file under "."."""
     return _checksums_of(path, _names_in(path))
 
 
@@ -241,7 +250,7 @@ def _names_in(path: Path) -> list[str]:
 
 
 def _present(path: Path, names: Collection[str]) -> Checksums:
-    """The checksums of the named files that exist in an output."""
+    """Return the checksums of the named files that exist in the output at `path`."""
     return _checksums_of(path, [name for name in names if (path / name).is_file()])
 
 
@@ -261,7 +270,10 @@ def _places(path: Path, is_folder: bool) -> Iterator[Path]:
 
 
 def _move(staged: Path, place: Path, own: set[str]) -> None:
-    """Replaces only the files in `own`. A folder loses all of them first, so it never mixes two models' shards."""
+    """Move a staged file or folder to `place`, replacing only the files named in `own`.
+
+    A folder loses all of these files first, so it never mixes two models' shards.
+    """
     if not staged.is_dir():
         staged.replace(place) if own else _move_to_free_name(staged, place)
     elif place.is_dir() or not rename_folder(staged, place):
@@ -271,7 +283,10 @@ def _move(staged: Path, place: Path, own: set[str]) -> None:
 
 
 def _move_to_free_name(file: Path, place: Path) -> None:
-    """Unlike renaming, linking fails if the name exists."""
+    """Hard-link `file` at `place`, or else move it there. Raises FileExistsError if `place` exists.
+
+    Linking is preferred because, unlike renaming, it fails if the name exists.
+    """
     try:
         place.hardlink_to(file)
     except OSError:  # perhaps the file system has no hard links

@@ -1,4 +1,4 @@
-"""The one owner of a `megatron-rs train` run's folder, of the YAML beside it, and of its `--output`.
+"""Manages the folder of a `megatron-rs train` run, the YAML file next to it, and the run's `--output`.
 
 A start claims the folder, is checked against the run in it, and changes no file until it is accepted. Its settings
 become the run's once it has saved weights. Imports neither torch nor NeMo.
@@ -45,17 +45,17 @@ _OWN_FOLDERS = (_STATE, ".lock", "rollouts")
 
 
 def kept_for(run: Path) -> Path:
-    """The folder with the converted model that a run has begun with."""
+    """Return the path of the folder, next to the run's, that keeps the converted model that the run began with."""
     return run.with_name(f"{run.name}_pretrained")
 
 
 def generated_prompts(folder: Path) -> Path:
-    """The file of empty prompts of a run whose environment gives the tasks."""
+    """Return the path of the file of empty prompts for a run whose environment provides the tasks."""
     return folder.with_name(f"{folder.name}_prompts.jsonl")
 
 
 def earlier_settings(folder: Path) -> DictConfig | None:
-    """The saved settings of the run that a start in `folder` continues, if there is one."""
+    """Return the saved settings of the run in `folder`; None if it has no weights or no readable settings."""
     if not _has_weights(folder):
         return None
     own = folder / _STATE / _SETTINGS
@@ -68,7 +68,7 @@ def earlier_settings(folder: Path) -> DictConfig | None:
 
 
 def saved_settings(folder: Path) -> Path | None:
-    """The file for `--config` that continues the run; None if `megatron-rs train` has not written one."""
+    """Return the settings file for `--config` that resumes the run; None if `megatron-rs train` has not written one."""
     own, copy = folder / _STATE / _SETTINGS, _copy_of_settings(folder)
     if not own.exists():
         return None
@@ -122,21 +122,21 @@ class RunFolder(Claim):
 
     @property
     def settings_file(self) -> Path:
-        """Where the settings will be: beside the folder, unless a file of the user's is there."""
+        """The path of the run's settings: next to the run's folder, or inside it if a user's file has that name."""
         return self._copy if self._owns_copy() else self._state / _SETTINGS
 
     @property
     def began_before_0_6(self) -> bool:
-        """Whether the run in the folder did."""
+        """Whether the folder holds a run that began with a version before 0.6.0."""
         if not _has_weights(self.folder):
             return False
         by_files = legacy.lacks_own_state(self._state / _SETTINGS) and earlier_settings(self.folder) is not None
         return read_record(self._state / _ORIGIN).get("before_0.6", by_files)
 
     def note_checkpoint(self, settings: Mapping[str, object] | None) -> None:
-        """Given the settings in the run's newest checkpoint, keep the exports of a run of 0.6.0 as they were.
+        """Detect a run of version 0.6.0 from its newest checkpoint's `settings`, and export it with all stop strings.
 
-        Only that version wrote all stop strings without being asked to.
+        This keeps that run's exports as they were: only 0.6.0 wrote all stop strings without being asked to.
         """
         if settings is not None and not self.began_before_0_6:
             self._is_of_0_6 = read_record(self._state / _ORIGIN).get("0.6", False) or is_before_0_7(settings)
@@ -144,12 +144,15 @@ class RunFolder(Claim):
             self.export_options = replace(self.export_options, all_stop_strings=True)
 
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
-        """The names of the `inputs` that were different when the newest weights were trained."""
+        """Return the names of the `inputs` that had other values when the run's newest weights were trained."""
         earlier = read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
         return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
 
     def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
-        """Accept a start that resumes at `step`, with these settings as YAML."""
+        """Accept a start of the run at `step`, and record its `settings` (YAML text) and its `inputs`.
+
+        If the run already has weights, the settings and inputs stay pending until this start has saved newer ones.
+        """
         self.accept()
         if is_first_process():
             write_record(self._state / _ORIGIN, {"before_0.6": self.began_before_0_6, "0.6": self._is_of_0_6})
@@ -160,10 +163,10 @@ class RunFolder(Claim):
             self.weights_saved(step)
 
     def weights_saved(self, step: int | None = None) -> None:
-        """Make the settings of the last accepted start the run's, if it has trained the weights of `step`.
+        """Store the pending settings and inputs as the run's own, if their start has trained the weights of `step`.
 
         Args:
-            step: None at the end of a run, when the archive is that start's in any case.
+            step: the step of the saved weights; None at the end of a run, whose archive is always from that start.
         """
         pending = read_record(self._state / _PENDING) if is_first_process() else {}
         if not pending or (step is not None and step <= pending["after_step"]):
@@ -182,7 +185,7 @@ class RunFolder(Claim):
         return self.output is not None and self.output.resolve() == self.archive.resolve()
 
     def is_exported(self) -> bool:
-        """Whether `output`, if there is one, has the model of `archive`."""
+        """Return whether `output` already holds the model in `archive`; True if the run has no `output`."""
         if self.output is None or self._output_is_archive:
             return True
         return self.archive.exists() and self.outputs.holds(self.output, checksums([self.archive])[0] + self._form)
@@ -207,7 +210,7 @@ class RunFolder(Claim):
             return self.outputs.publish(staged, self.output, source + self._form, {".": source} if is_copy else None)
 
     def outdated_exports(self) -> list[Path]:
-        """If this command has replaced the archive: the outputs of earlier commands, other than its own `output`."""
+        """Return the outputs of earlier commands, except `output`, if this command has replaced the run's archive."""
         if self._archive_version() == self._archive_before:
             return []
         own = {each.resolve() for each in (self.output, self.outputs.place_of(self.output))} if self.output else ()
@@ -217,7 +220,10 @@ class RunFolder(Claim):
         return version_of(self.archive) if os.path.isfile(self.archive) else None
 
     def _check_names_are_free(self) -> None:
-        """In a folder that has never held a run, these would be taken for an earlier run's and moved away."""
+        """Raise ConfigError if a folder that has never held a run has a file with a name that a run writes.
+
+        Such a file would be taken for an earlier run's, and moved away.
+        """
         has_held_run = any((self.folder / name).exists() for name in (_STATE, "cmd-args.log", "run_0"))
         if has_held_run or self.folder / LOCK not in self._created or _has_checkpoint(self.folder):
             return
@@ -255,12 +261,18 @@ class RunFolder(Claim):
         return not legacy.is_annotated(text) and earlier_settings(self.folder) is not None
 
     def _with_header(self, settings: str) -> str:
-        """The checksum includes the run's name, as a copy that is kept under another name is the user's."""
+        """Return `settings` after a header line with a checksum, which shows whether the file has been edited.
+
+        The checksum includes the run's name, as a copy that is kept under another name is the user's.
+        """
         digest = hashlib.sha256(f"{self.folder.name}\n{settings}".encode(errors="replace")).hexdigest()[:12]
         return f"{_HEADER}{digest}\n{settings}"
 
     def _prepared_files(self) -> set[Path]:
-        """What a start writes beside the folder in order to be checked: the converted model, and empty prompts."""
+        """Return the existing files that a start writes next to the folder for its checks.
+
+        These are the converted model and the file of empty prompts.
+        """
         kept, prompts = kept_for(self.folder), generated_prompts(self.folder)
         return {*filter(Path.exists, (kept, prompts, Path(f"{prompts}.lock"))), *kept.rglob("*")}
 
