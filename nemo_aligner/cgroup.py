@@ -23,14 +23,14 @@ _V2 = _Files("", "memory.max", "memory.current", ("active_file", "inactive_file"
 
 
 class MemoryLimit(NamedTuple):
-    """Bytes that a group may use, and bytes of those that are free or reclaimable page cache."""
+    """A control group's memory limit in bytes, and how many of those bytes are free or reclaimable page cache."""
 
     total: int
     available: int
 
 
 def memory_limits() -> Iterator[MemoryLimit]:
-    """The limits that apply to this process; none if it has no memory controller."""
+    """Yield the cgroup memory limits that apply to this process; none if it has no memory controller."""
     own = {_V1: "/", _V2: "/"}
     for line in _read(_OWN_GROUPS).splitlines():
         _, controllers, group = line.split(":", 2)

@@ -1,4 +1,4 @@
-"""The labels of a classification dataset, and the label that a text names."""
+"""Represents the labels of a classification dataset, and finds the label that a text names."""
 
 import functools
 import json
@@ -38,7 +38,7 @@ class LabelSet:
         names: the labels as a model should write them.
         values: what the reference column holds for each name, such as "0"; empty if it holds the names.
         column: the reference column; None if there is none.
-        counts: the prompts of each label, among those that were read; empty if none were read.
+        counts: the number of prompts with each label, among those that were read; empty if none were read.
     """
 
     names: tuple[str, ...] = ()
@@ -80,7 +80,7 @@ class LabelSet:
 
     @classmethod
     def from_saved(cls, saved: Mapping[str, Any] | None) -> "LabelSet | None":
-        """Build the set from the result of `saved`; None stays None."""
+        """Build the set from the plain values that `saved` returns; return None if `saved` is None."""
         if saved is None:
             return None
         labels = cls.from_entries(list(map(str, saved.get("labels") or ())))
@@ -104,7 +104,7 @@ class LabelSet:
         return 2 * sum(not _NUMBER_OR_LETTER.fullmatch(name) for name in self.names) > len(self.names)
 
     def counted(self, references: Iterable[str]) -> "LabelSet":
-        """Return the set with the number of these references that each label has."""
+        """Return a copy of the set whose `counts` say how many of these references have each label."""
         counts = Counter(map(self.label_for, references))
         return replace(self, counts=tuple(counts[name] for name in self.names))
 
@@ -120,7 +120,7 @@ class LabelSet:
         return self._by_value.get(label_key(value))
 
     def bare_label(self, text: str) -> str | None:
-        """Return the label if the text is nothing else, apart from case, quotes, emphasis and final punctuation."""
+        """Return the label that is the whole text, ignoring case, quotes, emphasis and final punctuation; or None."""
         return self._by_key.get(label_key(text))
 
     def read(self, text: str) -> str | None:
@@ -129,7 +129,7 @@ class LabelSet:
         return named[0] if len(named) == 1 else None
 
     def named_in(self, text: str) -> list[str]:
-        """Return the different labels that a text names, in order: its `mentions`, apart from ordinary words."""
+        """Return the distinct labels that a text mentions, in order, except ordinary words, as in "no doubt"."""
         if label := self.bare_label(text):
             return [label]
         named = (label for label, span in self.mentions(text) if not _is_ordinary_word(label, text, *span))
@@ -199,7 +199,7 @@ def label_key(text: str) -> str:
 
 
 def is_short(reference: str) -> bool:
-    """Return whether a reference is short enough to be a label, and is neither a list nor an object."""
+    """Return whether a reference could be a label: it is one short line, and neither a list nor an object."""
     return len(reference) <= LONGEST_LABEL and not re.search(r"\n|^\s*[\[{]\s*[\"'\d]", reference.strip())
 
 
@@ -210,12 +210,12 @@ def only_item(reference: str) -> str:
 
 
 def label_column(record: Mapping[str, object]) -> str:
-    """Return the key "label" in the case in which a record spells it, as in "Label"."""
+    """Return the record's key that equals "label" ignoring case, such as "Label"; "label" if it has none."""
     return "label" if "label" in record else next((key for key in record if key.lower() == "label"), "label")
 
 
 def value_text(value: object) -> str | None:
-    """Return a column's value as text, with data as JSON and 1.0 as "1"; None for null and NaN."""
+    """Return a column's value as text, with non-strings as JSON and 1.0 as "1"; None for null and NaN."""
     if value is None or value != value:
         return None
     value = int(value) if isinstance(value, float) and value.is_integer() else value

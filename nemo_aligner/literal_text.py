@@ -16,23 +16,26 @@ _MISSING, _PROTECTED_MISSING = "???", f"?{_JOINER}??"  # OmegaConf's value for a
 
 
 def protected(value: Any) -> Any:
-    """For a config, from text that is meant as it is."""
+    """Return `value` with `${` and `???` masked by an invisible character, so that OmegaConf takes them literally."""
     return _each_text(value, lambda x: _PROTECTED_MISSING if x == _MISSING else x.replace(_START, _PROTECTED_START))
 
 
 def unprotected(value: Any) -> Any:
-    """The inverse of `protected`."""
+    """Return `value` without the invisible characters that mask `${` and `???` from OmegaConf."""
     return _each_text(value, lambda x: _MISSING if x == _PROTECTED_MISSING else x.replace(_PROTECTED_START, _START))
 
 
 def escaped(value: Any) -> Any:
-    """For a YAML file, from a config that is not resolved. Backslashes before an escape are doubled."""
+    """Return `value` with each masked `${` replaced by OmegaConf's backslash escape, for a YAML file.
+
+    `value` comes from an unresolved config. Backslashes before an escape are doubled.
+    """
     pattern = rf"(\\*){re.escape(_PROTECTED_START)}"
     return _each_text(value, lambda text: re.sub(pattern, lambda found: f"{2 * found[1]}\\{_START}", text))
 
 
 def with_escapes_protected(value: Any) -> Any:
-    """The inverse of `escaped`; interpolations stay."""
+    """Return `value` with each backslash-escaped `${` masked by an invisible character instead. Interpolations stay."""
 
     def replacement(found: re.Match[str]) -> str:
         count = len(found[1])

@@ -1,4 +1,4 @@
-"""Saves what user code has written to files that it never closed, in a process that ends without Python's cleanup."""
+"""Flushes the files that user code never closed, in a process that ends without Python's cleanup."""
 
 import contextlib
 import gc
@@ -12,10 +12,10 @@ _CONTAINERS = ("ZipFile", "TarFile", "ParquetWriter", "DbfilenameShelf")
 
 
 def open_files(with_frozen: bool) -> list[io.IOBase]:
-    """This process's buffered files, each before those that it writes to.
+    """Return this process's buffered file objects, ordered so that each wrapper precedes the file it writes to.
 
     Args:
-        with_frozen: also those that `gc.freeze` has hidden, which stay hidden afterwards only if they were.
+        with_frozen: also find the files that `gc.freeze` has hidden. If any object was frozen, all are afterwards.
     """
     was_frozen = with_frozen and gc.get_freeze_count() > 0
     if was_frozen:
@@ -30,7 +30,7 @@ def open_files(with_frozen: bool) -> list[io.IOBase]:
 
 
 def flush(files: Iterable[io.IOBase], is_final: bool) -> None:
-    """Write out their buffers. If it `is_final`, compressed files and containers such as zip files are closed."""
+    """Flush the files, ignoring errors. If `is_final`, close compressed files and containers such as zip files."""
     for file in files:
         name = type(file).__name__
         with contextlib.suppress(Exception):  # closed, or in use by the interrupted code; the others still count

@@ -1,4 +1,4 @@
-"""Tells whether a user's code has replaced one of our methods, so that a shortcut past it must not be taken."""
+"""Detects whether user code has overridden one of our methods, so that a fast path does not bypass the override."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -8,11 +8,14 @@ _OWN: set[Callable] = set()
 
 
 def overridable(method: _Method) -> _Method:
-    """Outermost decorator of each method that `is_overridden` is asked about."""
+    """Register a method as this library's own, so that `is_overridden` can detect a replacement.
+
+    It must be the outermost decorator of each method that is passed to `is_overridden`.
+    """
     _OWN.add(method)
     return method
 
 
 def is_overridden(*methods: Callable) -> bool:
-    """Whether any of these bound methods was replaced: by a subclass, on its object, or by a patch of our class."""
+    """Return whether any of these bound methods was replaced by a subclass, on its object, or by a class patch."""
     return any(getattr(method, "__func__", None) not in _OWN for method in methods)

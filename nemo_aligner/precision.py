@@ -26,7 +26,7 @@ def chosen_rounding(given: Rounding | None = None, *, has_updates: bool = True, 
     """Return how weights are rounded to bf16: as `given`, or else stochastically if they may have small updates.
 
     Args:
-        cfg: that of the archive with the weights. If it `is_only_dequantized`, `given` is ignored.
+        cfg: the config of the archive with the weights. If they are only dequantized, the result is always "nearest".
     """
     if cfg is not None and is_only_dequantized(cfg):
         return "nearest"

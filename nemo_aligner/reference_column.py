@@ -1,4 +1,4 @@
-"""The column of a prompt's record that holds its reference answer."""
+"""Finds the column of a prompt's record that holds its reference answer."""
 
 from collections.abc import Collection, Mapping
 
@@ -13,12 +13,15 @@ def candidate_columns(read: Collection[str]) -> list[str]:
 
 
 def reference_column(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """Return the only one of the `candidate_columns` that a record has, or else `answer` or `label`; None if null."""
+    """Return the name of the column with a record's reference answer; None if that value is missing or null.
+
+    If the record has exactly one of the candidate `columns`, that is the column. Otherwise it is `answer` or `label`.
+    """
     present = [name for name in columns if name in record]
     names = present if len(present) == 1 else ("answer", label_column(record))
     return next((name for name in names if value_text(record.get(name)) is not None), None)
 
 
 def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """Return the `value_text` of a record's `reference_column`."""
+    """Return a record's reference answer as text; None if it has none. `columns` are the candidate columns."""
     return value_text(record.get(reference_column(record, columns) or ""))

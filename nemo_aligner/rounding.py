@@ -27,12 +27,13 @@ _LARGEST_OFFSET = 0x7FFF  # 0x8000 would be a tie between two bf16 values
 
 @torch.no_grad()
 def rounded(weight: torch.Tensor, dtype: torch.dtype, rounding: Rounding) -> torch.Tensor:
-    """Cast a floating-point tensor of any shape to `dtype`.
+    """Cast a floating-point tensor of any shape to `dtype`, rounding stochastically or to nearest.
 
     Stochastic rounding applies to bf16 and float16. It chooses one of the two neighboring values, with probabilities
     such that the mean is the original value. Values below float16's normal range are rounded to nearest in float16.
     A value that `dtype` can represent never changes. Padding the tensor with rows of zeros does not change the noise.
-    A tensor that `_is_evenly_spread` is rounded to nearest in any case, which is as unbiased and has less noise.
+    A tensor whose values are spread evenly between the neighboring values of `dtype` is rounded to nearest in any
+    case, which is as unbiased and has less noise.
     """
     if rounding == "nearest" or dtype not in _DROPPED_BITS or weight.dtype == dtype:
         return weight.to(dtype)

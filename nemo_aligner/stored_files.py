@@ -1,4 +1,4 @@
-"""The library's own state files: written atomically, each with the number of its format.
+"""Reads and atomically writes the library's own state files, each of which has a format number.
 
 Raise a file's number when an older release would misread it, and convert the older form in a `legacy_*.py` beside its
 reader. A file without a number is from before 0.7.0.
@@ -18,7 +18,10 @@ FORMAT_KEY = "format"
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[BinaryIO]:
-    """Context manager for a new content. After a kill or an error, the file has all of it, or its earlier content."""
+    """Yield a binary file whose content atomically replaces `path` on exit.
+
+    After a kill or an error, `path` has either all of the new content or its earlier content.
+    """
     partial = path.with_name(f".partial-{path.name}")
     try:
         with open(partial, "wb") as file:
@@ -31,18 +34,21 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
 
 
 def write_atomically(path: Path, text: str) -> None:
-    """As UTF-8; see `replacing`."""
+    """Write `text` to `path` as UTF-8, so that a kill or an error never leaves a partly written file."""
     with replacing(path) as file:
         file.write(text.encode())
 
 
 def write_record(path: Path, content: Mapping[str, Any], number: int = 1) -> None:
-    """Write a JSON object with this format number."""
+    """Write `content` atomically as a JSON object, with the format number `number`."""
     write_atomically(path, json.dumps({FORMAT_KEY: number, **content}, indent=1))
 
 
 def read_record(path: Path, newest: int = 1) -> dict[str, Any]:
-    """What `write_record` wrote, without the number; empty if the file is missing or empty. See `check_format`."""
+    """Return the JSON object in a state file, without its format number; empty if the file is missing or empty.
+
+    Raises ConfigError if the format number is above `newest`.
+    """
     content = json.loads(path.read_text(encoding="utf-8") or "{}") if path.is_file() else {}
     check_format(content.pop(FORMAT_KEY, 0), newest, path)
     return content

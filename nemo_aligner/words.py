@@ -1,22 +1,22 @@
-"""Counts, durations, steps and long texts as messages write them."""
+"""Formats counts, durations, steps and long texts for messages."""
 
 _NEAR = 20  # characters that a cut may move to fall between two words
 
 
 def counted(number: int, noun: str) -> str:
-    """Such as "1 prompt" or "1,200 prompts"."""
+    """Return a number with its noun in the singular or plural, such as "1 prompt" or "1,200 prompts"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def duration_in_words(seconds: float) -> str:
-    """An estimate, such as "40 s", "12 min" or "3.5 h"."""
+    """Return a duration as rounded text, such as "40 s", "12 min" or "3.5 h"."""
     if seconds < 90:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:,.1f} h"
 
 
 def step_name(step: int, num_sft_steps: int, last_step: int | None = None) -> str:
-    """A step as the flags count it: "step 2" or "SFT step 2", and with `last_step`, "step 2/8" or "SFT 2/4".
+    """Return a step's name as the flags count it: "step 2" or "SFT step 2"; with `last_step`, "step 2/8" or "SFT 2/4".
 
     Args:
         step, last_step: as the logs count them, with the steps of the SFT warm-up.
@@ -29,7 +29,10 @@ def step_name(step: int, num_sft_steps: int, last_step: int | None = None) -> st
 
 
 def shortened(text: str, num_first: int, num_last: int) -> str:
-    """At most so many first and last characters, joined by " … ". The cuts fall between words where possible."""
+    """Shorten a long text to at most `num_first` first and `num_last` last characters, joined by " … ".
+
+    The cuts fall between words where possible. A text that would not get shorter is returned unchanged.
+    """
     if len(text) <= num_first + num_last + len(" … "):
         return text
     end, start = text.rfind(" ", num_first - _NEAR, num_first + 1), text.find(" ", -num_last - 1, _NEAR - num_last)
