@@ -1,4 +1,4 @@
-"""The one renderer: from the messages of an answer to token ids and the spans that the loss covers."""
+"""Renders the messages of an answer as token ids, with the spans that the loss covers. It is the only renderer."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -12,10 +12,11 @@ from nemo_aligner.chat.tokens import encode, encode_continuation
 
 @dataclass(frozen=True)
 class RenderedAnswer:
-    """
+    """The token ids of an answer, with its context and the spans that the loss covers.
+
     Attributes:
         context: the text before the first trained turn, as the template gives it at inference.
-        tokens: all after the context, through the last trained turn.
+        tokens: all token ids after the context, through the last trained turn.
         spans: start and end of each trained turn within `tokens`; the loss covers only these.
         problems: for each turn that does not parse back to its message, its number and why.
     """

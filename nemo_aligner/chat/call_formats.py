@@ -25,10 +25,11 @@ _MAX_ENDS = 16  # occurrences of a closing tag that are tried as the end of one 
 
 @dataclass(frozen=True)
 class CallFormat:
-    """
+    """One model family's syntax for tool calls, with the functions that parse and write it.
+
     Attributes:
         begin: matches what precedes a call, or a list of calls.
-        end: what follows it; optional where the message ends.
+        end: the text that follows a call; optional where the message ends.
         read: takes the text after `begin`; returns the calls and the number of characters that they take up.
         write: formats calls for a model whose chat template does not.
         separator: joins calls if the chat template accepts only one per message.
@@ -46,7 +47,7 @@ class CallFormat:
         """Split an assistant message, without its reasoning, into its text and its calls.
 
         Raises:
-            ValueError: with what is wrong with a call.
+            ValueError: if a call is malformed; the message says how.
         """
         parameters = parameters or {}
         texts, calls, rest = [], [], text
@@ -64,7 +65,7 @@ class CallFormat:
         return "\n".join(filter(None, map(str.strip, [*texts, rest]))) if calls else text, calls
 
     def reads_back(self, text: str, calls: Sequence[Call]) -> bool:
-        """Whether a text consists of exactly these calls."""
+        """Return whether a text parses to exactly these calls, by name and arguments, and to nothing else."""
         try:
             content, found = self.parse(text.removesuffix(self.stop))
         except ValueError:
@@ -72,7 +73,10 @@ class CallFormat:
         return not content and [(x.name, x.arguments) for x in found] == [(x.name, x.arguments) for x in calls]
 
     def _find(self, text: str, parameters: Parameters) -> re.Match | None:
-        """JSON without a marker is a call if it begins the message or names a known tool."""
+        """Return the match of `begin` for the first tool call in a text, or None.
+
+        JSON without a marker counts as a call only if it begins the text or names a known tool.
+        """
         for found in self.begin.finditer(text):
             name = found.groupdict().get("name")
             if name is None or name in parameters or not text[: found.start()].strip():
@@ -81,18 +85,20 @@ class CallFormat:
 
 
 def parameters_of(tools: Iterable[Mapping]) -> Parameters:
+    """Return the JSON schema of each parameter, by tool name and then by parameter name."""
     functions = [tool.get("function", tool) for tool in tools]
     return {each["name"]: (each.get("parameters") or {}).get("properties") or {} for each in functions}
 
 
 def _possible_ends(text: str, end: str) -> Iterator[int]:
+    """Yield the positions where a call may end: the first `_MAX_ENDS` occurrences of `end`, then the text's end."""
     if end:
         yield from [found.start() for found in re.finditer(re.escape(end), text)][:_MAX_ENDS]
     yield len(text)
 
 
 def _read_json(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
-    """One or several JSON values in a row, each a call or a list of calls."""
+    """Parse consecutive JSON values, each a call or a list of calls. Return the calls and the characters consumed."""
     calls: list[Call] = []
     position = len(text) - len(text.lstrip())
     if position == len(text) or (end and text.startswith(end, position)):
@@ -112,7 +118,10 @@ def _read_json(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
 
 
 def _read_literal(text: str, start: int, end: str, problem: str) -> tuple[Any, int]:
-    """Hermes 2 and its datasets write calls as Python dicts."""
+    """Parse a Python literal at `start`, and return its value and its end position.
+
+    Hermes 2 and its datasets write calls as Python dicts. Raises ValueError with `problem` if there is no literal.
+    """
     for stop in _possible_ends(text, end):
         try:
             return _literal(ast.parse(text[start:stop].strip(), mode="eval").body), stop
@@ -125,7 +134,10 @@ _NAMED_CALL = re.compile(r"\s*([\w.-]+)\s*(?:\[CALL_ID\](\w+))?\s*(?:\[ARGS\])?\
 
 
 def _read_mistral(text: str, end: str, parameters: Parameters) -> tuple[list[Call], int]:
-    """A JSON list, or in models since 2025 a name followed by its arguments."""
+    """Parse Mistral's tool calls, and return them with the number of characters consumed.
+
+    The text is a JSON list, or in models since 2025 a name followed by its arguments.
+    """
     found = _NAMED_CALL.match(text)
     if found is None:
         return _read_json(text, end, parameters)
@@ -137,7 +149,7 @@ def _read_mistral(text: str, end: str, parameters: Parameters) -> tuple[list[Cal
 
 
 def _read_python(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
-    """A line `name(argument=value)` for each call."""
+    """Parse one line `name(argument=value)` per call. Return the calls and the number of characters consumed."""
     for stop in _possible_ends(text, end):
         try:
             lines = ast.parse(text[:stop].strip()).body
@@ -172,7 +184,10 @@ def _literal(value: ast.expr) -> Any:
 def _read_python_list(
     text: str, end: str, parameters: Parameters, escapes_quotes: bool = True
 ) -> tuple[list[Call], int]:
-    """The models write JSON instead if the system prompt asks for it."""
+    """Parse `[name(key=value), ...]`, and return the calls and the number of characters consumed.
+
+    JSON is accepted too, because the models write it if the system prompt asks for it.
+    """
     return _read_json(text, end, parameters) if _NEXT_VALUE.match(text) else read_call_list(text, escapes_quotes)
 
 
@@ -186,7 +201,10 @@ _FUNCTION_END = re.compile(r"\s*</function>")
 
 
 def _read_xml(text: str, _: str, parameters: Parameters) -> tuple[list[Call], int]:
-    """`<function=name>` around a `<parameter=name>` for each argument."""
+    """Parse one call in XML, and return it in a list, with the number of characters consumed.
+
+    The call is a `<function=name>` element that holds a `<parameter=name>` element for each argument.
+    """
     function = _FUNCTION.match(text)
     if function is None:
         raise ValueError("it does not begin with <function=name>")
@@ -201,7 +219,11 @@ def _read_xml(text: str, _: str, parameters: Parameters) -> tuple[list[Call], in
 
 
 def _typed(text: str, schema: Any) -> Any:
-    """The value of an argument that is written without quotes."""
+    """Return the value of an argument that is written without quotes.
+
+    The text stays a string if the parameter's schema allows strings, except for a null that the schema also allows.
+    Otherwise it is parsed as JSON or as a Python literal, where that is possible.
+    """
     types = set()
     for option in [schema, *schema.get("anyOf", ())] if isinstance(schema, dict) else ():
         kind = option.get("type", [])

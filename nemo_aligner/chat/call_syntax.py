@@ -32,7 +32,7 @@ _AFTER_VALUE = re.compile(r"""\s*[,+*%)]|\s+['"]|\.\w+\(""")
 
 
 def read_braced_call(text: str) -> tuple[list[Call], int]:
-    """`call:name{key:value}` at the start of `text`; returns the call and the number of characters that it takes up."""
+    """Parse `call:name{key:value}` at the start of `text`. Return the call in a list, and the characters consumed."""
     reader = _BracedReader(text)
     reader.expect("call:")
     name = reader.match(_NAME, "a function name")
@@ -41,7 +41,7 @@ def read_braced_call(text: str) -> tuple[list[Call], int]:
 
 
 def read_call_list(text: str, escapes_quotes: bool = True) -> tuple[list[Call], int]:
-    """`[name(key=value), ...]`, as `read_braced_call`.
+    """Parse `[name(key=value), ...]` at the start of `text`. Return the calls and the number of characters consumed.
 
     Args:
         escapes_quotes: False if the chat template writes the quotes within a string argument as they are.
@@ -54,7 +54,7 @@ def read_call_list(text: str, escapes_quotes: bool = True) -> tuple[list[Call], 
 
 
 class _Reader:
-    """Literals in the syntax of JSON or Python. Each method skips whitespace, and advances past what it reads."""
+    """A parser of JSON or Python literals. Each method skips whitespace, and advances past what it reads."""
 
     def __init__(self, text: str):
         self.text, self.position = text, 0
@@ -81,7 +81,7 @@ class _Reader:
         return self.string() if self.peek(_QUOTE) else self.match(_NUMBER, "a key in quotes")
 
     def entries(self) -> dict[str, Any]:
-        """An object, after its opening brace."""
+        """Read the entries of an object whose opening brace is already consumed, through its closing brace."""
         return _without_repeats(self.items(self._entry, "}"))
 
     def _entry(self) -> tuple[str, Any]:
@@ -90,7 +90,7 @@ class _Reader:
         return key, self.value()
 
     def items(self, read: Callable[[], _Item], closing: str) -> list[_Item]:
-        """Items between commas, through the closing bracket."""
+        """Read comma-separated items with `read`, through the `closing` bracket, and return them."""
         items = []
         while not self.accept(closing):
             items.append(read())
@@ -129,7 +129,10 @@ class _Reader:
 
 
 class _BracedReader(_Reader):
-    """Keys have no quotes. Within lists and objects, the models also write strings and keys as JSON or Python does."""
+    """A parser of Gemma 4's call arguments, whose keys have no quotes.
+
+    Within lists and objects, the models also write strings and keys as JSON or Python does.
+    """
 
     def value(self) -> Any:
         return self._delimited() if self.accept(STRING_DELIMITER) else super().value()
@@ -173,7 +176,10 @@ class _CallListReader(_Reader):
         return name, _unescaped(found[2])
 
     def _string_with_quotes(self) -> re.Match[str] | None:
-        """None for a regular string, and for one that may as well be several values, as in `a='x' b='y'`."""
+        """Return the match of a string with unescaped quotes inside it at the current position, without consuming it.
+
+        Return None for a regular string, and for text that may also be several values, as in `a='x' b='y'`.
+        """
         regular, found = self.peek(_STRING), self.peek(_UNESCAPED_STRING)
         if regular is None or found is None or regular.end() >= found.end():
             return None
@@ -182,7 +188,10 @@ class _CallListReader(_Reader):
 
 
 def _unescaped(text: str) -> str:
-    """As in Python, a backslash stays if it begins no escape sequence. As in JSON, surrogate pairs are joined."""
+    """Return a string's text with its escape sequences decoded.
+
+    As in Python, a backslash stays if it begins no escape sequence. As in JSON, surrogate pairs are joined.
+    """
     try:
         text = _ESCAPE.sub(lambda found: codecs.decode(found[0], "unicode_escape"), text)
         return text.encode("utf-16", "surrogatepass").decode("utf-16")

@@ -1,4 +1,4 @@
-"""A response as text. It is parsed once, where it enters; what rewards, logs and datasets get are views of it."""
+"""A model's response as text, parsed once where it enters. Rewards, logs and datasets get views of that parse."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -30,7 +30,7 @@ def is_finish_reason(value: object) -> bool:
 
 
 def is_complete(finish_reason: object) -> bool:
-    """Whether a server's finish reason reports a normal end, or is absent. Warns of an unknown one."""
+    """Return whether a server's finish reason reports a normal end, or is absent. Warn of an unknown reason."""
     if finish_reason and not is_finish_reason(finish_reason):
         warn_once(f"responses with the unknown finish_reason {str(finish_reason).lower()!r} count as truncated")
     return str(finish_reason or "stop").lower() in _COMPLETE
@@ -38,7 +38,8 @@ def is_complete(finish_reason: object) -> bool:
 
 @dataclass(frozen=True)
 class Completion:
-    """
+    """A model's parsed response to one prompt, or the reason why there is no response.
+
     Attributes:
         prompt: the text that the model read, if it is known; otherwise the last message of the chat.
         answer: the last assistant turn, without `stop_string`.
@@ -46,11 +47,11 @@ class Completion:
         opening: the initial `messages` and `tools` of an episode, which cannot be recovered from `prompt`.
         is_well_formed: False if a tool call could not be parsed.
         raw: the last turn with its special tokens.
-        tokens: all after the prompt, if a local model sampled them.
-        num_tokens: their number, or an endpoint's count.
+        tokens: all token ids after the prompt, if a local model sampled them.
+        num_tokens: the length of `tokens`, or an endpoint's count.
         reasoning_field: where the chat template of the model that sampled it takes reasoning; None if it is unknown.
         error: why there is no response, as a verb phrase that is printed after a count such as "3 of 10 prompts".
-        usage: the tokens that an endpoint has counted.
+        usage: the token counts that an endpoint has reported.
         parsed_response: the answer as an API's message, if a local model has called a tool that only the prompt lists.
             Nothing runs such a call, and `answer` keeps it as text.
         call_parsing: the outcome of the model's or server's tool parser, if the prompt lists tools that nothing runs.
@@ -78,7 +79,7 @@ class Completion:
 
     @classmethod
     def from_fields(cls, line: Mapping[str, Any], continues_prompt: bool = False) -> "Completion":
-        """The inverse of `as_fields`, for a line of a rollouts file or a run's log.
+        """Build a completion from a line of a rollouts file or of a run's log. This is the inverse of `as_fields`.
 
         Args:
             continues_prompt: the response directly follows the text of `prompt`, so reasoning that this opens and the
@@ -114,7 +115,10 @@ class Completion:
         )
 
     def as_fields(self) -> dict[str, Any]:
-        """The keys of a line in a rollouts file. Those that most responses do not need are present only if set."""
+        """Return the fields of this completion's line in a rollouts file.
+
+        Rarely needed keys are present only if set.
+        """
         usage = {} if self.usage is None else {"usage": dict(self.usage)}
         if self.finish_reason == "error":
             return {"skipped": self.error, **usage}
@@ -141,22 +145,25 @@ class Completion:
 
     @property
     def messages(self) -> Sequence[Message]:
-        """All after the prompt."""
+        """All messages after the prompt."""
         return [self.answer] if self.turns is None else self.turns
 
     @property
     def is_blank(self) -> bool:
-        """Whether it has neither an answer nor a tool call."""
+        """Whether the response has neither answer text nor a tool call."""
         return not (self.answer.content.strip() or any(each.fields.get("tool_calls") for each in self.messages))
 
     def violation(self, schema: str) -> str | None:
-        """Return why an answer does not satisfy a JSON Schema; None if all do. Turns that call a tool need not."""
+        """Return why the first failing answer does not satisfy a JSON Schema; None if all answers satisfy it.
+
+        Turns that call a tool are not checked.
+        """
         turns = [] if self.parsed_response is not None else self.messages or [self.answer]
         answers = (each for each in turns if is_trained(each.fields) and not each.fields.get("tool_calls"))
         return next(filter(None, (violation(each.content, schema) for each in answers)), None)
 
     def prompt_columns(self, record: Mapping[str, Any]) -> dict[str, Any]:
-        """The columns of a dataset that hold the prompt, given its record."""
+        """Return the columns that hold the prompt in a dataset row, given the prompt's record."""
         record = {**record, **(self.opening or {})}
         if self._is_raw_text(record):
             text, own = record.get("text", self.prompt), {**record, **(record.get("_original") or {})}.get("prompt")
@@ -167,27 +174,27 @@ class Completion:
         return {"prompt": record["messages"], **of_template}
 
     def target(self, record: Mapping[str, Any], with_reasoning: bool = True) -> str | list[dict[str, Any]]:
-        """What a model should learn, including the stop string: messages after a chat, or text after a raw text."""
+        """Return the SFT target with its stop string: messages for a chat prompt, or text for a raw-text prompt."""
         if self._is_raw_text(record):
             return self._continuation(with_reasoning) + self.stop_string
         return self.turns_to_learn(with_reasoning)
 
     def turns_to_learn(self, with_reasoning: bool = True) -> list[dict[str, Any]]:
-        """The `target` after a chat."""
+        """Return the response's messages as the SFT target of a chat, with the stop string after the final answer."""
         messages = list(self.messages)
         if messages and messages[-1].fields["role"] == "assistant" and not messages[-1].fields.get("tool_calls"):
             messages[-1] = replace(messages[-1], content=messages[-1].content + self.stop_string)
         return [each.as_dict(self._field_for(each) if with_reasoning else None) for each in messages]
 
     def sft_row(self, record: Mapping[str, Any], with_reasoning: bool = True) -> dict[str, Any]:
-        """A training example, in the format of TRL's `SFTTrainer`."""
+        """Return the prompt and the response as a training example, in the format of TRL's `SFTTrainer`."""
         row, target = self.prompt_columns(record), self.target(record, with_reasoning)
         if isinstance(target, str):
             return {**row, "completion": target}
         return {"messages": [*row.pop("prompt"), *target], **row}
 
     def _is_raw_text(self, record: Mapping[str, Any]) -> bool:
-        """Also a question that a local model has read without a chat template."""
+        """Return whether the prompt is raw text, or is a question that a local model read without a chat template."""
         if "messages" not in record:
             return True
         return self.tokens is not None and self.turns is None and self.prompt == record["messages"][-1]["content"]

@@ -1,4 +1,4 @@
-"""A conversation as one growing text: the chat template writes each turn, and what stands between turns.
+"""Renders a conversation as one growing text: the chat template writes each turn and the text between turns.
 
 The invariant: what precedes a turn is what the template gives at inference, and the turn is what the template writes
 for it as the last message. Earlier turns keep their reasoning, since text that is written never changes. Any other
@@ -38,7 +38,7 @@ class WrittenTurn:
 
 
 class Conversation:
-    """Begins with `messages`, after which the assistant is to answer.
+    """A chat that is rendered turn by turn. It begins with `messages`, after which the assistant is to answer.
 
     Args:
         tokenizer: the policy's, in NeMo's wrapper.
@@ -72,7 +72,7 @@ class Conversation:
     # One turn
 
     def write(self, message: Mapping, is_finished: bool = True) -> WrittenTurn:
-        """The next assistant turn. The conversation stays as it is; see `add_written`.
+        """Render a message as the next assistant turn, without changing the conversation. `add_written` appends it.
 
         Args:
             is_finished: False for a truncated response, whose text then ends with its last word.
@@ -107,7 +107,10 @@ class Conversation:
         return replace(turn, text=turn.text[: turn.text.rindex(last_words) + len(last_words)])
 
     def _warn_if_reasoning_is_expected(self, turn: str) -> None:
-        """For the text of a turn without reasoning. Qwen3 documents an empty block as its answer to /no_think."""
+        """Warn if the model is prompted to think, given the text of a turn that has no reasoning.
+
+        A context with /no_think gets no warning, because Qwen3 documents an empty block as its answer to that.
+        """
         template = self.template
         if self._closes_reasoning(self.context) or "/no_think" in self.context:
             return
@@ -122,7 +125,11 @@ class Conversation:
             )
 
     def _without_reasoning(self, parsed: Message, needs_content: bool) -> Message:
-        """Only someone who has turned reasoning off has chosen to lose it."""
+        """Return the message without its reasoning, and warn that the reasoning is left out.
+
+        Raises ConfigError unless the user's options turned reasoning off, since only then has the user chosen to lose
+        it. Also raises ConfigError if `needs_content` is set and the message has only reasoning.
+        """
         if not self._options_turn_reasoning_off():
             raise ConfigError(
                 f"the response {quoted(parsed.content, 60)} has reasoning, but the chat template turns reasoning off; "
@@ -135,7 +142,7 @@ class Conversation:
         return Message(parsed.content.lstrip() if parsed.block else parsed.content, fields=parsed.fields)
 
     def _options_turn_reasoning_off(self) -> bool:
-        """Whether reasoning would be on without the options, or with one of them negated."""
+        """Return whether reasoning would be on without the template options, or with one boolean option negated."""
         options = self._options or {}
         others = [None, *({**options, name: not x} for name, x in options.items() if isinstance(x, bool))]
         return not all(
@@ -175,7 +182,11 @@ class Conversation:
         return WrittenTurn(message, own, end_id, problem)
 
     def _forms(self, parsed: Message) -> Iterator[dict]:
-        """The message as it was given, and then with its reasoning where the template looks for it."""
+        """Yield the forms of a message to try with the template.
+
+        The first is the message as it was given, unless its reasoning block does not suit the template or the prompt.
+        The second, if there is reasoning, has the reasoning in the field where the template looks for it.
+        """
         think = self.template.think
         # An empty block would repeat the prompt's, and the template takes another model's tags for content.
         if not parsed.block or (think.close.strip() in parsed.block and not self._closes_reasoning(self.context)):
@@ -187,7 +198,10 @@ class Conversation:
             yield self._escaped(moved.as_dict(self.template.reasoning_field(self._options)))
 
     def _as_last_turn(self, message: dict) -> str:
-        """What the template writes after the turn's header; "" if that is not the generation prompt's header."""
+        """Render a message as the last turn, and return the text after the turn's header.
+
+        The result is "" if that header differs from the generation prompt's.
+        """
         context, whole = self.context, self._render([*self._messages, message], add_generation_prompt=False)
         prefill = self.template.think.prefill(context)
         if not whole.startswith(context.removesuffix(prefill).rstrip()):
@@ -202,7 +216,10 @@ class Conversation:
         return next((whole[len(each) :] for each in (header, header.rstrip()) if whole.startswith(each)), "")
 
     def _split_end(self, text: str, calls: Sequence[Call]) -> tuple[str, int]:
-        """The text before the first end token, and that token."""
+        """Return the text before the first end token, and that token's id.
+
+        If the text has no end token, the id is the template's usual one for such a turn, or else the EOS token's.
+        """
         template = self.template
         ends = [(index, token) for name, token in template.ends.items() if (index := text.find(name)) >= 0]
         if ends:
@@ -214,7 +231,7 @@ class Conversation:
         return text.removesuffix(template.after_answer), self._eos_id if end_id is None else end_id
 
     def _problem(self, text: str, parts: TurnParts) -> str | None:
-        """How the text fails to parse back; None if it does.
+        """Return why a turn's text does not parse back to `parts`; None if it does.
 
         The template may put marks that we do not know around the content, and around reasoning before it.
         """
@@ -238,7 +255,7 @@ class Conversation:
         return None
 
     def _escaped(self, value: Any) -> Any:
-        """An end token within an answer stays text."""
+        """Return a value with the end tokens in its strings escaped, so that they are tokenized as plain text."""
         return as_plain_text(value, self.template.ends)
 
     # Between turns
@@ -268,9 +285,10 @@ class Conversation:
         return between
 
     def add_sampled(self, messages: Sequence[dict]) -> str:
-        """As `add_written`, after a turn that the model has sampled.
+        """Append the messages that follow a sampled assistant turn, and return the text up to the next assistant turn.
 
-        The template never sees that turn, since it may refuse what a model writes.
+        The text begins with the token that ends the sampled turn. The template sees a placeholder for that turn, since
+        it may reject what a model writes.
         """
         self.template.check_end_token()
         results = takewhile(lambda message: message["role"] == "tool", messages)
@@ -282,7 +300,10 @@ class Conversation:
         return between
 
     def _with_stand_in(self, calls: Sequence[Call], messages: Sequence[dict]) -> tuple[list[dict], str, str]:
-        """The conversation with a stand-in turn and `messages`, its text, and the part from that turn's end on."""
+        """Render the conversation followed by a placeholder assistant turn and `messages`.
+
+        Return the longer list of messages, its text, and the part of that text from the placeholder's end token on.
+        """
         mark = _unused_mark(self.context + str(messages))
         calls = [replace(call, arguments={"a": mark}) for call in calls]
         longer = [*self._messages, self.template.as_plain_text(assistant_message("" if calls else mark, calls))]

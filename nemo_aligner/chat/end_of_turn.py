@@ -1,4 +1,4 @@
-"""The token at which a model has to stop, given a chat template that it did not come with."""
+"""Finds the tokens at which a model has to stop, given a chat template that the model did not come with."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,7 +8,7 @@ from nemo_aligner.chat.template import MARK, QUESTION
 
 
 def end_of_turn(tokenizer: Any) -> int | None:
-    """The added token that follows an answer in the template of a transformers tokenizer; None if there is none."""
+    """Return the id of the added token that follows an answer in a transformers tokenizer's chat template, or None."""
     chat = [QUESTION, {"role": "assistant", "content": MARK}]
     for messages in (chat, [*chat, QUESTION]):  # some templates end an answer only if a question follows
         try:
@@ -21,13 +21,19 @@ def end_of_turn(tokenizer: Any) -> int | None:
 
 
 def _ends_of_calls(tokenizer: Any) -> list[int]:
-    """The added tokens with which the model awaits a tool's result, if the template has that within the turn."""
+    """Return the ids of the added tokens with which the model awaits a tool's result within its turn.
+
+    Only tokens that the chat template mentions count.
+    """
     added, source = tokenizer.get_added_vocab(), str(tokenizer.chat_template)
     return [added[each.stop] for each in FORMATS if each.stop in added and each.stop in source]
 
 
 def with_end_of_turn(generation_config: Mapping[str, Any], tokenizer: Any) -> dict[str, Any]:
-    """The config with `end_of_turn`, the end of tool calls and the tokenizer's EOS token among its end tokens."""
+    """Return a copy of a generation config whose `eos_token_id` has all tokens at which generation must stop.
+
+    These are the tokenizer's EOS token, and the chat template's tokens for the end of a turn and of tool calls.
+    """
     given = generation_config.get("eos_token_id")
     ids = [given] if isinstance(given, int) else list(given or ())
     needed = [tokenizer.eos_token_id, end_of_turn(tokenizer), *_ends_of_calls(tokenizer)]

@@ -18,7 +18,7 @@ _RECIPIENT = re.compile(r"\bto=(?:functions\.)?([^<]+?)(?:\s+(?:json|code))?\s*(
 
 
 def parse(text: str) -> tuple[str, str, list[Call]]:
-    """The reasoning block, the content and the calls of a turn, given without its end token.
+    """Return the reasoning as a <think> block, the content and the tool calls of a turn that has no end token.
 
     Raises:
         ValueError: if a call's arguments are malformed.
@@ -41,7 +41,7 @@ def parse(text: str) -> tuple[str, str, list[Call]]:
 
 
 def write(reasoning: str, content: str, calls: Sequence[Call] = ()) -> str:
-    """The text of a turn, without its end token.
+    """Return the text of an assistant turn in the harmony format, without its end token.
 
     Raises:
         ValueError: for several calls, since generation stops after the first.

@@ -1,6 +1,6 @@
-"""The SFT tokens of versions up to 0.7.0, for the runs that these began (`model.data.legacy_targets`).
+"""Renders SFT targets as versions up to 0.7.0 did, for runs that those versions began (`model.data.legacy_targets`).
 
-A plain answer was appended to its prompt, and a transcript's turns were rendered after a stand-in question.
+A plain answer is appended to its prompt, and a transcript's turns are rendered after a placeholder question.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +18,7 @@ from nemo_aligner.errors import ConfigError
 
 
 def empty_reasoning_after(prompt: str, tokenizer: Any) -> str:
-    """The empty reasoning block with which 0.7.0 began a hybrid model's plain answer; "" for other models."""
+    """Return the empty reasoning block that 0.7.0 put before a hybrid model's plain answer; "" for other models."""
     if not has_chat_template(tokenizer) or "enable_thinking" not in str(tokenizer.tokenizer.chat_template):
         return ""
     template = template_of(tokenizer)
@@ -29,7 +29,7 @@ def empty_reasoning_after(prompt: str, tokenizer: Any) -> str:
 
 
 def render_transcript(tokenizer: Any, record: Mapping[str, Any], messages: Sequence[dict]) -> RenderedAnswer:
-    """As `render_answer`, for the messages after the chat in `record`."""
+    """Return the token ids and loss spans of the messages after the chat in `record`, as 0.7.0 rendered them."""
     chat = _Transcript(tokenizer, record)
     rendered, start = RenderedAnswer(chat.opening, [], [], []), 0
     tokens = rendered.tokens
@@ -57,7 +57,7 @@ class _Transcript:
         self._prompt = self._template.render(self._context, options=self._options)
 
     def write(self, message: Mapping) -> tuple[list[int], bool]:
-        """The tokens of an assistant turn with its end token, and whether they parse back to the message."""
+        """Return an assistant turn's token ids with its end token, and whether they parse back to the message."""
         parsed = Message.parse(message, self._prompt, self._template.think)
         parts = TurnParts(parsed.reasoning.strip(), parsed.content, calls_of(message))
         end_id = self._template.call_end_id if parts.calls else self._template.end_id
@@ -69,7 +69,7 @@ class _Transcript:
         return [*tokens, end_id], parses_back
 
     def between(self, messages: Sequence[dict]) -> list[int]:
-        """The tokens between two assistant turns, beginning with the earlier one's end token."""
+        """Return the token ids of the messages between two assistant turns, from the earlier turn's end token on."""
         results = takewhile(lambda message: message["role"] == "tool", messages)
         calls = [Call(str(each["name"]), {"a": MARK}, str(each["tool_call_id"])) for each in results]
         stand_in = self._template.as_plain_text(assistant_message("" if calls else MARK, calls))

@@ -43,7 +43,7 @@ class ThinkTags:
         return text[: len(text) - len(answer)], answer
 
     def inside(self, block: str) -> str:
-        """The reasoning in a block from `split`, without the whitespace that belongs to the tags."""
+        """Return the reasoning in a block from `split`, without the whitespace that belongs to the tags."""
         opening, closing = self.open.strip(), self.close.strip()
         body = block.lstrip().removeprefix(opening).partition(closing)[0]
         body = body.removeprefix(self.open.partition(opening)[2]).removesuffix(self.close.partition(closing)[0])
@@ -53,7 +53,7 @@ class ThinkTags:
         return self.open + reasoning + self.close
 
     def prefill(self, prompt: str) -> str:
-        """The end of a prompt that opens a reasoning block, or holds an empty one; "" if it has neither."""
+        """Return the suffix of a prompt that opens a reasoning block or is an empty block; "" if there is none."""
         before = prompt.rstrip().removesuffix(self.close.strip()).rstrip()
         return prompt[len(before) - len(self.open.strip()) :] if before.endswith(self.open.strip()) else ""
 
@@ -66,7 +66,7 @@ class ThinkTags:
         return bool(prefill) and self.close.strip() not in prefill
 
     def rest_of_block(self, reasoning: str, prefill: str, empty_block: str) -> str:
-        """The part of a turn's reasoning block that the prompt's `prefill` has not written.
+        """Return the part of a turn's reasoning block that the prompt's `prefill` has not written.
 
         Args:
             empty_block: what the chat template writes for a turn without reasoning.
@@ -81,10 +81,10 @@ class ThinkTags:
 
 
 def as_call(value: Any) -> Call:
-    """Read a call as a model writes it in JSON, or as a message stores it.
+    """Return the `Call` for a dict in the form that a model writes in JSON, or that a message stores.
 
     Raises:
-        ValueError: with what is wrong.
+        ValueError: if the call is malformed; the message says how.
     """
     outer = value if isinstance(value, dict) else {}
     function = outer.get("function", outer)
@@ -105,7 +105,10 @@ def as_call(value: Any) -> Call:
 
 
 def _as_json(values: list) -> tuple[str, dict]:
-    """A name and arguments as plain JSON values, which workers, logs and tokenizers can all take."""
+    """Return `[name, arguments]` as plain JSON values, which workers, logs and tokenizers can all take.
+
+    Raises ValueError if the arguments are nested too deeply or are not JSON values.
+    """
     if _depth(values) > _MAX_DEPTH:
         raise ValueError("its arguments are nested too deeply")
     try:
@@ -124,7 +127,7 @@ def _depth(value: Any) -> int:
 
 
 def tools_of(record: Mapping) -> list[dict]:
-    """The tool schemas in a record's column `tools`; none if that column holds something else."""
+    """Return the tool schemas in a record's column `tools`; an empty list if that column holds something else."""
     tools = record.get("tools")
     if not isinstance(tools, list) or not all(isinstance(tool, dict) for tool in tools):
         return []
@@ -133,7 +136,7 @@ def tools_of(record: Mapping) -> list[dict]:
 
 
 def calls_of(message: Mapping) -> list[Call]:
-    """A message's tool calls; raises a ValueError for a malformed one."""
+    """Return a message's tool calls. Raises ValueError for a malformed call."""
     try:
         return [as_call(call) for call in message.get("tool_calls") or ()]
     except ValueError as error:
@@ -141,7 +144,7 @@ def calls_of(message: Mapping) -> list[Call]:
 
 
 def assistant_message(content: str, calls: Sequence[Call] = ()) -> dict:
-    """A message in OpenAI's format, with the arguments as objects, as chat templates take it."""
+    """Return an assistant message in OpenAI's format, with call arguments as objects, as chat templates take them."""
     tool_calls = [
         {"id": call.id, "type": "function", "function": {"name": call.name, "arguments": call.arguments}}
         for call in calls
@@ -156,7 +159,7 @@ def api_call(call: Call) -> dict[str, Any]:
 
 
 def is_trained(message: Mapping) -> bool:
-    """Whether the loss covers a message of a response."""
+    """Return whether the loss covers a response's message: it is the assistant's, and its `weight` is not 0."""
     return message["role"] == "assistant" and message.get("weight") != 0
 
 
@@ -165,12 +168,12 @@ def tool_message(call: Call, content: str) -> dict:
 
 
 def is_portable_id(call_id: str) -> bool:
-    """Mistral's templates accept only nine letters and digits."""
+    """Return whether all templates accept a tool call's id. Mistral's accept only nine letters and digits."""
     return len(call_id) == 9 and call_id.isascii() and call_id.isalnum()
 
 
 def numbered(calls: Iterable[Call], first: int = 1) -> list[Call]:
-    """The calls with distinct ids that every template accepts."""
+    """Return the calls with distinct ids, numbered from `first`, that every chat template accepts."""
     return [replace(call, id=f"call{number % 100_000:05}") for number, call in enumerate(calls, first)]
 
 

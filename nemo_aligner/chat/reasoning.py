@@ -38,7 +38,7 @@ _STRIPPED_HARMONY = re.compile(r"analysis(.*?)assistantfinal(.*)", re.DOTALL)  #
 
 @dataclass(frozen=True)
 class Message:
-    """A chat message whose reasoning is apart from its content.
+    """A chat message whose reasoning is stored separately from its content.
 
     Attributes:
         block: the reasoning with its tags, as it stood before the content; empty if the source had it elsewhere.
@@ -56,7 +56,7 @@ class Message:
     def parse(
         cls, message: Mapping[str, Any], prompt: str = "", think: ThinkTags = THINK, is_exact: bool = False
     ) -> "Message":
-        """Read a message in OpenAI's format. Never raises.
+        """Parse a message in OpenAI's format, separating its reasoning from its content. Never raises.
 
         Args:
             prompt: the text before the message, whose end may have opened the reasoning.
@@ -80,21 +80,21 @@ class Message:
 
     @property
     def text(self) -> str:
-        """The content as its source had it: with the reasoning only if that stood within it."""
+        """The content as its source had it, which includes the reasoning only if the source had it inline."""
         return self.block + self.content
 
     @property
     def inline(self) -> str:
-        """The content after the reasoning in tags, as a model writes it."""
+        """The reasoning in its tags followed by the content, as a model writes a turn."""
         return self.text if self.block or not self.reasoning else THINK.around(self.reasoning) + self.content
 
     def as_given(self) -> dict[str, Any]:
-        """The message from which `parse` gives this one again."""
+        """Return the message as a dict with its reasoning where the source had it, so that `parse` restores it."""
         apart = {"reasoning_content": self.reasoning} if self.reasoning and not self.block else {}
         return self._with_content(self.text) | apart
 
     def as_dict(self, reasoning_field: ReasoningField | None) -> dict[str, Any]:
-        """The message with its reasoning in this field; None leaves the reasoning out."""
+        """Return the message as a dict with its reasoning in `reasoning_field`; None leaves the reasoning out."""
         if reasoning_field is None or not self.has_reasoning:
             return self._with_content(self.content)
         if reasoning_field == "content":
@@ -114,12 +114,12 @@ class Message:
 
 
 def mentions_reasoning(text: str) -> bool:
-    """Whether a text or a template has one of the tags or keys that mark reasoning."""
+    """Return whether a text or a template has one of the tags or keys that mark reasoning."""
     return bool(_ANY_TAG.search(text)) or any(x in text for x in ("reasoning_content", "<|channel|>", "<|channel>"))
 
 
 def without_reasoning(text: str, prompt: str = "") -> str:
-    """What a response states; empty if its reasoning is never closed.
+    """Return a response's text without its reasoning; "" if the reasoning is never closed.
 
     All that precedes a model's own closing tag is reasoning. A block in tags that a prompt asks for, such as
     `<reasoning>`, may stand before or after the answer.
@@ -141,14 +141,14 @@ def without_reasoning(text: str, prompt: str = "") -> str:
 
 
 def text_of(content: object) -> str:
-    """The content of a message, which may be a list of typed parts, without the parts that are reasoning."""
+    """Return the text of a message's content, which may be a list of typed parts, without the reasoning parts."""
     if not isinstance(content, list):
         return _flattened(content)
     return "".join(_flattened(part) for part in content if not _is_reasoning(part))
 
 
 def reasoning_of(message: Mapping[str, Any]) -> str:
-    """The reasoning that a message has under a key of its own or in typed content parts; empty without any."""
+    """Return the reasoning that a message has under a separate key or in typed content parts; "" if it has none."""
     content = message.get("content")
     parts = list(filter(_is_reasoning, content)) if isinstance(content, list) else None
     texts = map(_flattened, (*map(message.get, REASONING_KEYS), parts))
@@ -160,7 +160,10 @@ def _is_reasoning(part: object) -> bool:
 
 
 def _flattened(value: object) -> str:
-    """Parts may be nested: Mistral's API has a list of text parts within a thinking part."""
+    """Return the concatenated text of a string, a content part or a list of parts.
+
+    Parts may be nested: Mistral's API has a list of text parts within a thinking part.
+    """
     if isinstance(value, list):
         return "".join(map(_flattened, value))
     if isinstance(value, Mapping):
@@ -186,7 +189,10 @@ def _split(text: str, prompt: str, own: ThinkTags, is_exact: bool) -> Message:
 
 
 def _is_only_closed(text: str, think: ThinkTags) -> bool:
-    """Whether the text closes reasoning that its prompt has opened, rather than quoting the tag in a sentence."""
+    """Return whether a text has a closing reasoning tag with no opening tag before it, as when the prompt opened it.
+
+    A tag that is quoted, fenced as code or used within a sentence does not count.
+    """
     before, tag, after = text.partition(think.close.strip())
     is_quoted = before.endswith(("`", "'", '"')) and after.startswith(before[-1])
     is_quoted |= before.count("```") % 2 == after.count("```") % 2 == 1
@@ -195,7 +201,10 @@ def _is_only_closed(text: str, think: ThinkTags) -> bool:
 
 
 def _without_channels(text: str) -> str:
-    """gpt-oss's channels as a <think> block."""
+    """Return a text with gpt-oss's channels converted to a <think> block followed by the answer.
+
+    Any other text, and a turn with a tool call, is returned unchanged.
+    """
     if found := _STRIPPED_HARMONY.fullmatch(text):
         return THINK.around(found[1]) + found[2]
     turn = text.removeprefix(harmony.GENERATION_PROMPT).removesuffix(harmony.END_OF_ANSWER)

@@ -67,7 +67,7 @@ def instruction_for(schema: str) -> str:
 
 
 def with_instruction(chat: Sequence[dict], schema: str) -> list[dict]:
-    """Return the chat with `instruction_for` at the end of its system message, which is added if there is none."""
+    """Return the chat with the instruction for a schema at the end of its system message, which is added if absent."""
     instruction, first = instruction_for(schema), chat[0]
     if first["role"] != "system":
         return [{"role": "system", "content": instruction}, *chat]
@@ -77,7 +77,10 @@ def with_instruction(chat: Sequence[dict], schema: str) -> list[dict]:
 
 
 def violation(answer: str, schema: str) -> str | None:
-    """Return why an answer does not satisfy the schema; None if it does. A client parses it, so a code fence fails."""
+    """Return why an answer does not satisfy the schema; None if it does.
+
+    JSON in a code fence fails, because a client parses the answer as it is.
+    """
     try:
         error = next(validator_of(schema).iter_errors(parse_json(answer)), None)
     except ValueError as problem:

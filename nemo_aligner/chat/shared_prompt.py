@@ -74,7 +74,7 @@ class SharedPrompt:
         return bool(self.system) and self.system != (instruction_for(self.schema) if self.schema else None)
 
     def parts(self) -> dict[str, str]:
-        """Return the parts that a chat template can add, in the form of `obstacles`."""
+        """Return the parts of the prompt that a chat template can add, as a dict from description to details."""
         parts = {}
         if self.system is not None:
             parts[SYSTEM] = quoted(self.system, _MOST_SHOWN)

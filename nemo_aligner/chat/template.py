@@ -109,7 +109,7 @@ class ChatTemplate:
         options: Mapping | None = None,
         add_generation_prompt: bool = True,
     ) -> str:
-        """The text of a chat. Tokenize it with `tokens.encode`, which keeps token names in tool results as text.
+        """Return a chat's text. Tokenize it with `tokens.encode`, which keeps token names in tool results as text.
 
         Args:
             options: a prompt's `chat_template_kwargs`.
@@ -165,7 +165,10 @@ class ChatTemplate:
         self._shown_roles.update(places.values())
 
     def warn_of_dropped_text(self, prompt: Sequence[dict]) -> None:
-        """For the messages of a prompt. Llama 3.1's template, for example, shows only the call of a turn with both."""
+        """Warn if the template drops or moves the text of a prompt's turn that has both text and a tool call.
+
+        Llama 3.1's template, for example, shows only the call of such a turn.
+        """
         if not any(each.get("tool_calls") and each["content"].strip() for each in prompt):
             return
         if self._drops_text_of_calls:
@@ -191,17 +194,20 @@ class ChatTemplate:
             return False
 
     def writes(self, token: str) -> bool:
-        """Whether the template, or the tokenizer as one of its control tokens, has this text."""
+        """Return whether `token` is a control token, or occurs in the template or at the start of its chats."""
         return token in self._source or token in self._control_tokens or any(token in each for each in self._frame[0])
 
     def has_rendered(self, text: str) -> bool:
-        """Whether a text begins like a chat in this template, and has the header and the end of a user's turn."""
+        """Return whether a text looks like a chat that this template has rendered.
+
+        The text must begin as such a chat does, and contain the header and the end of a user's turn.
+        """
         openings, user_header, end_of_question = self._frame
         return bool(end_of_question) and text.startswith(openings) and user_header in text and end_of_question in text
 
     @cached_property
     def _frame(self) -> tuple[tuple[str, ...], str, str]:
-        """How a rendered chat can begin, and what precedes and follows a user's message."""
+        """The texts with which a rendered chat can begin, the header of a user's turn, and the end of that turn."""
         before, _, after = self.probe([QUESTION], add_generation_prompt=True).partition(QUESTION["content"])
         with_system = self.probe([{"role": "system", "content": MARK}, QUESTION])
         before_system = with_system.partition(MARK)[0]
@@ -214,7 +220,7 @@ class ChatTemplate:
         return tuple(openings), header if is_constant else "", min(ends, key=after.index, default=after.strip())
 
     def awaits_answer(self, text: str) -> bool:
-        """Whether a text is a chat in this template that ends with the generation prompt."""
+        """Return whether a text is a chat in this template that ends with the generation prompt."""
         return self.has_rendered(text) and text.removesuffix(self.think.prefill(text)).endswith(self._header)
 
     @cached_property
@@ -222,36 +228,39 @@ class ChatTemplate:
         return self.assistant_header(self.probe([QUESTION], add_generation_prompt=True))
 
     def reads(self, variable: str) -> bool:
-        """Whether the template mentions a variable, which `chat_template_kwargs` can then set."""
+        """Return whether the template mentions a variable, which `chat_template_kwargs` can then set."""
         return re.search(rf"\b{re.escape(variable)}\b", self._source) is not None
 
     def assistant_header(self, prompt: str) -> str:
-        """What follows `QUESTION` in a rendered prompt, without a reasoning block that the prompt begins."""
+        """Return the text after `QUESTION` in a rendered prompt, without a reasoning block that the prompt begins."""
         header = prompt.rpartition(QUESTION["content"])[2]
         return header.removesuffix(self.think.prefill(header))
 
     def as_plain_text(self, message: dict) -> dict:
-        """A message from a tool or an environment, marked so that it cannot contain control tokens."""
+        """Return a tool's or an environment's message with its control tokens escaped, so that they stay text."""
         return as_plain_text(message, self._control_tokens)
 
     def replies_as_plain_text(self, messages: Sequence[dict]) -> list[dict]:
-        """The messages of a sampled episode, whose user is an environment; `render` marks the results of tools."""
+        """Return a sampled episode's messages with the control tokens in its user messages escaped.
+
+        These messages come from an environment. `render` escapes the results of tools.
+        """
         return [self.as_plain_text(each) if each["role"] == "user" else each for each in messages]
 
     def without_reasoning(self, text: str) -> str:
-        """A rendered chat without its reasoning blocks and its whitespace, for comparisons."""
+        """Return a rendered chat without its reasoning blocks and its whitespace, for comparisons."""
         return "".join(self._reasoning_block.sub("", text).split())
 
     @cached_property
     def _reasoning_block(self) -> re.Pattern[str]:
-        """Also a lone closing tag, which some templates leave of an earlier turn's block."""
+        """The pattern of a reasoning block, or of the lone closing tag that some templates leave in an earlier turn."""
         think = harmony.ANALYSIS if self.is_harmony else self.think
         opening, closing = re.escape(think.open.strip()), re.escape(think.close.strip())
         limits = "|".join([opening, *map(re.escape, self.ends)])
         return re.compile(rf"{opening}(?:(?!{limits}).)*?{closing}|{closing}", re.DOTALL)
 
     def turn_text(self, prompt: str, whole: str) -> str | None:
-        """What a template wrote for an assistant turn, without its end; None if it does not continue the prompt.
+        """Return the rendered text of an assistant turn without its end; None if it does not continue the prompt.
 
         Args:
             prompt: a rendered chat that ends with `QUESTION` and the generation prompt.
@@ -267,7 +276,7 @@ class ChatTemplate:
         return text[: self.find_end(text)]
 
     def find_end(self, text: str, start: int = 0) -> int | None:
-        """The position of the first token that ends an assistant message."""
+        """Return the position of the first token from `start` on that ends an assistant message, or None."""
         ends = [*self.ends, harmony.END] if self.is_harmony else self.ends
         return min((index for end in ends if (index := text.find(end, start)) >= 0), default=None)
 
@@ -278,7 +287,7 @@ class ChatTemplate:
 
     @cached_property
     def call_end_id(self) -> int | None:
-        """The same after a tool call, where gpt-oss and OLMo 3 use another token."""
+        """The end token that the template writes after a tool call. It differs from `end_id` in gpt-oss and OLMo 3."""
         text = self.render([QUESTION, assistant_message("", [_CALL]), tool_message(_CALL, "?")]).partition(MARK)[2]
         end = self.find_end(text)
         return self.end_id if end is None else self._end_at_start(text[end:])
@@ -299,7 +308,7 @@ class ChatTemplate:
 
     @property
     def lack_of_end_token(self) -> str:
-        """The problem of `check_end_token` and its fix."""
+        """The error message, with its fix, for a template that ends assistant turns without an end token."""
         return (
             f"the model's chat template ends assistant turns with none of its end tokens {[*self.ends]}; "
             "add the template's token to eos_token_id in the model's generation_config.json or, if the model has no "
@@ -316,7 +325,7 @@ class ChatTemplate:
 
     @cached_property
     def think(self) -> ThinkTags:
-        """How the template writes `reasoning_content`; <think> tags if it does not."""
+        """The tags that the template writes around reasoning; <think> tags if it writes none."""
         if self.is_harmony:
             return ThinkTags()
         if "[THINK]" in self._source:  # Mistral's templates take reasoning only as a content block
@@ -333,7 +342,7 @@ class ChatTemplate:
         return ThinkTags(before, between) if is_shown else ThinkTags()
 
     def reasoning_field(self, options: Mapping | None = None) -> ReasoningField | None:
-        """Where a message must have its reasoning to be rendered as the model samples it; None if it never is.
+        """Return the message field from which the template renders reasoning as the model samples it, or None.
 
         Args:
             options: a prompt's `chat_template_kwargs`.
@@ -349,7 +358,10 @@ class ChatTemplate:
         return self._reasoning_fields[key]
 
     def thinking_switch(self, options: Mapping | None = None) -> str | None:
-        """The variable that would turn thinking off; None if there is none, or it is off with these `options`."""
+        """Return the template variable that would turn thinking off.
+
+        The result is None if there is no such variable, or if thinking is already off with these `options`.
+        """
         key = json.dumps(options, sort_keys=True, default=str)
         if key not in self._thinking_switches:
             names = (name for name in ("enable_thinking", "thinking") if self._turns_thinking_off(name, options))
@@ -357,7 +369,7 @@ class ChatTemplate:
         return self._thinking_switches[key]
 
     def lacks_thinking_token(self, prompt: str) -> bool:
-        """Whether the template turns thinking on with a token, and a rendered prompt does not have it."""
+        """Return whether the template turns thinking on with a token that this rendered prompt does not have."""
         return self.think == CHANNEL_THINK and THINKING_ON in self._source and THINKING_ON not in prompt
 
     def _turns_thinking_off(self, name: str, options: Mapping | None) -> bool:
@@ -381,7 +393,7 @@ class ChatTemplate:
 
     @cached_property
     def call_format(self) -> CallFormat | None:
-        """None if the template writes calls in a format that is not among ours."""
+        """The format of the model's tool calls; None if the template uses a format that is not in `FORMATS`."""
         if self.has_tools_as_text:
             return HERMES
         if not self._writes_calls:
@@ -397,7 +409,7 @@ class ChatTemplate:
         return found
 
     def calls_text(self, calls: Sequence[Call]) -> str:
-        """The calls of one message as the model writes them."""
+        """Return the text of one message's tool calls, as the model writes them."""
         call_format = self.call_format
         if call_format is not None and call_format.write is not None and not self._writes_calls:
             return call_format.write(calls)
@@ -420,7 +432,7 @@ class ChatTemplate:
         return [{**user, "content": f"{system['content']}\n\n{user['content']}"}, *others]
 
     def _adapted(self, messages: Sequence[dict]) -> list[dict]:
-        """The messages in a form of which the template shows everything."""
+        """Return the messages with their tool calls and results rewritten so that the template drops none of them."""
         try:
             messages = with_call_ids(messages)
         except ValueError as error:
@@ -497,7 +509,7 @@ class ChatTemplate:
 
     @cached_property
     def _result_role(self) -> str | None:
-        """None if tool results have to be written as user messages."""
+        """The role under which the template shows tool results; None if they have to be written as user messages."""
         if self.has_tools_as_text:
             return None
         for role in ("tool", "ipython", "environment", "tool_response"):
@@ -540,7 +552,7 @@ class ChatTemplate:
 
     @cached_property
     def _needs_tool_list(self) -> bool:
-        """The template loops over `tools` without a check, as Hermes' does in GGUF files."""
+        """Whether the template loops over `tools` without a check, as Hermes' does in GGUF files."""
         try:
             self._tokenizer.apply_chat_template([QUESTION], tokenize=False)
         except Exception as error:
@@ -553,16 +565,22 @@ def has_chat_template(tokenizer: Any) -> bool:
 
 
 def may_reason(tokenizer: Any, example: str) -> bool:
-    """Whether the model's chat template or an example's text has a place for reasoning. It only affects messages."""
+    """Return whether the model's chat template or an example's text has a tag or key for reasoning.
+
+    The result affects only the wording of messages to the user.
+    """
     return mentions_reasoning(f"{tokenizer.tokenizer.chat_template if has_chat_template(tokenizer) else ''}{example}")
 
 
 def template_of(tokenizer: Any) -> ChatTemplate:
-    """The cached `ChatTemplate` of a tokenizer that `has_chat_template`."""
+    """Return the cached `ChatTemplate` of a tokenizer, which must have a chat template."""
     return _template_of(tokenizer, str(tokenizer.tokenizer.chat_template), tuple(getattr(tokenizer, "end_ids", ())))
 
 
 @functools.lru_cache(maxsize=8)
 def _template_of(tokenizer: Any, *_: object) -> ChatTemplate:
-    """The other arguments are cache keys: a program may change a tokenizer's template."""
+    """Create and cache a tokenizer's `ChatTemplate`.
+
+    The other arguments are only cache keys, because a program may change a tokenizer's template.
+    """
     return ChatTemplate(tokenizer)

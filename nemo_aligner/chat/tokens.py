@@ -13,7 +13,7 @@ _TAIL = 48  # characters before a text that may affect how its beginning is toke
 
 
 def model_end_ids(tokenizer: Any) -> set[int]:
-    """The tokens with which the model itself ends a response.
+    """Return the ids of the tokens with which the model itself ends a response.
 
     Besides the tokenizer's EOS token, these are `tokenizer.end_ids`, where the model's generation config is known.
     """
@@ -22,25 +22,25 @@ def model_end_ids(tokenizer: Any) -> set[int]:
 
 @functools.lru_cache(maxsize=8)
 def added_tokens(tokenizer: Any) -> dict[int, Any]:
-    """The tokens that a Hugging Face tokenizer matches by name, by id; none for other tokenizers."""
+    """Return a Hugging Face tokenizer's added tokens by id; an empty dict for other tokenizers."""
     return dict(getattr(getattr(tokenizer, "tokenizer", None), "added_tokens_decoder", {}))
 
 
 def end_tokens(tokenizer: Any) -> dict[str, int]:
-    """The ids of the model's end tokens, by the names under which they appear in a chat template."""
+    """Return the ids of the model's end tokens, by the names under which they appear in a chat template."""
     added = added_tokens(tokenizer)
     return {added[token].content: token for token in model_end_ids(tokenizer) if token in added}
 
 
 def without_end_tokens(text: str, names: Iterable[str]) -> str:
-    """An answer without the end tokens that some datasets spell out after it."""
+    """Return an answer without the end tokens that some datasets spell out after it."""
     for name in names:
         text = text.rstrip().removesuffix(name) if text.rstrip().endswith(name) else text
     return text
 
 
 def control_tokens(tokenizer: Any, template: str) -> list[str]:
-    """The names of the special tokens, and of added tags that the chat template uses, such as <tool_response>."""
+    """Return the names of the special tokens, and of added tags in the chat template, such as <tool_response>."""
     return [
         token.content
         for token in added_tokens(tokenizer).values()
@@ -49,7 +49,7 @@ def control_tokens(tokenizer: Any, template: str) -> list[str]:
 
 
 def as_plain_text(value: Any, names: Iterable[str]) -> Any:
-    """A string, or the strings in a JSON value, marked so that `encode` spells out these tokens."""
+    """Escape the token `names` in a string, or in a JSON value's strings, so that `encode` treats them as text."""
     if isinstance(value, dict):
         return {as_plain_text(key, names): as_plain_text(inner, names) for key, inner in value.items()}
     if isinstance(value, list):
@@ -61,13 +61,16 @@ def as_plain_text(value: Any, names: Iterable[str]) -> Any:
 
 
 def encode(text: str, tokenizer: Any) -> list[int]:
-    """Token ids of `text`, without a begin token. Names marked by `as_plain_text` become ordinary tokens."""
+    """Return the token ids of `text`, without a BOS token.
+
+    Names that `as_plain_text` escaped become ordinary tokens.
+    """
     first, *others = _BREAKS.split(text)
     return [*tokenizer.text_to_ids(first), *(token for part in others for token in encode_after("\n", part, tokenizer))]
 
 
 def decode(ids: list[int], tokenizer: Any) -> str:
-    """The text of token ids, with their special tokens."""
+    """Return the text of token ids, including their special tokens."""
     own: Any = getattr(tokenizer, "tokenizer", None)
     if hasattr(own, "added_tokens_decoder"):  # of transformers
         return own.decode(ids, skip_special_tokens=False, clean_up_tokenization_spaces=False)
@@ -79,13 +82,13 @@ def decode(ids: list[int], tokenizer: Any) -> str:
 
 
 def encode_after(before: str, text: str, tokenizer: Any) -> list[int]:
-    """Token ids of `text` where it follows `before`: some tokenizers add a space at the start of a text."""
+    """Return the token ids that `text` has when it follows `before`. Some tokenizers add a space at a text's start."""
     start, whole = encode(before, tokenizer), encode(before + text, tokenizer)
     return whole[len(start) :] if whole[: len(start)] == start else encode(text, tokenizer)
 
 
 def encode_continuation(before: str, text: str, tokenizer: Any) -> list[int]:
-    """Token ids of `text` after the tokens of `before`, which stay as they are even if a token could span both.
+    """Return the token ids of `text` after the tokens of `before`, which stay fixed even if a token could span both.
 
     The time does not depend on the length of `before`.
     """

@@ -16,14 +16,17 @@ _GRANITE_CALL = "<|tool_call|>"
 
 
 class TurnParts(NamedTuple):
-    """What an assistant turn says. `reasoning` has no tags."""
+    """The reasoning, without its tags, the content and the tool calls of an assistant turn."""
 
     reasoning: str
     content: str
     calls: Sequence[Call]
 
     def comparable(self) -> dict[str, str]:
-        """The parts by name, without what rendering may change: whitespace, the order of arguments, Unicode forms."""
+        """Return the parts by name as normalized texts, for comparing two turns.
+
+        Rendering may change whitespace, the order of arguments and Unicode forms, so these are normalized.
+        """
         calls = [[call.name, call.arguments] for call in self.calls]
         texts = {
             "tool calls": json.dumps(calls, ensure_ascii=False, sort_keys=True) if calls else "",
@@ -34,7 +37,8 @@ class TurnParts(NamedTuple):
 
 
 class TurnParser:
-    """
+    """Parses one model's assistant turns into reasoning, content and tool calls.
+
     Args:
         tokenizer: in NeMo's wrapper, with a chat template.
         tools: JSON schemas, in the format that chat templates take.
@@ -50,7 +54,7 @@ class TurnParser:
             self.check_call_format()
 
     def parse(self, text: str, context: str, expected_calls: Sequence[Call] = ()) -> tuple[str, str, list[Call]]:
-        """The reasoning block with its tags, the content and the calls.
+        """Return a turn's reasoning block with its tags, its content and its tool calls.
 
         Without tools, or inside reasoning, nothing is a call.
 
