@@ -31,20 +31,23 @@ class Lora:
 
     @classmethod
     def of(cls, adapter: torch.nn.Module) -> "Lora":
-        """From NeMo's `ParallelLinearAdapter`."""
+        """Return the weights, scale and dropout probabilities of NeMo's `ParallelLinearAdapter`."""
         dropout = adapter.dropout.p if adapter.dropout is not None and adapter.training else 0.0
         dropouts = (dropout, 0.0) if adapter.dropout_position == "pre" else (0.0, dropout)
         return cls(adapter.linear_in.weight, adapter.linear_out.weight, adapter.alpha / adapter.dim, *dropouts)
 
 
 def adapter_name(parent: torch.nn.Module, linear: str) -> str | None:
-    """The key in `parent.adapter_layer` of a linear layer's adapter, if it has one that is enabled."""
+    """Return the key in `parent.adapter_layer` of a linear layer's enabled LoRA adapter, or None if it has none."""
     names = (name for name in getattr(parent, "adapter_layer", ()) if LINEARS.get(name) == linear)
     return next((name for name in names if parent.adapter_cfg[name]["enabled"]), None)
 
 
 def with_adapter(parent: torch.nn.Module, linear: str, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """Call a linear layer of a module that `applies_adapters` itself, and its adapter; returns output and bias."""
+    """Call the linear layer named `linear`, add its LoRA adapter's output if any, and return the output and the bias.
+
+    `parent` must be a module that `applies_adapters` itself.
+    """
     (output, bias), name = getattr(parent, linear)(x), adapter_name(parent, linear)
     return output if name is None else output + parent.adapter_layer[name](x), bias
 

@@ -19,10 +19,13 @@ from nemo_aligner.layers.sublayer import Backward, Context, InputGradient, KVSpe
 
 @dataclass(frozen=True, kw_only=True)
 class Attention(Heads, Mixer):
-    """`cache_index` is its place among its stage's layers with the same `KVSpec`, or that of the layer it `reads`.
+    """The mixer of a self-attention layer: its QKV projection, its heads and its output projection.
+
+    `cache_index` is the layer's index among its pipeline stage's layers with the same `KVSpec`, or the index of the
+    layer whose keys and values it `reads`.
 
     `AttentionLayer` describes the QKV projection, whose groups have `num_kv` heads of keys and values, and gates if it
-    `has_gate`. `value_eps` is that of the values' norm, None without one.
+    `has_gate`. `value_eps` is the epsilon of the values' norm, or None if there is no such norm.
     """
 
     qkv: Linear
@@ -71,7 +74,10 @@ class Attention(Heads, Mixer):
         return output, backward
 
     def _split(self, projected_TP: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """The heads [T, G, X, D], of which missing ones repeat the last; and the gates [T, G, Q, D or 1], if any."""
+        """Split the QKV projection into heads [T, G, X, D] and sigmoid gates [T, G, Q, D or 1], which may be None.
+
+        A key or value head that the projection lacks is a copy of the group's last head.
+        """
         num_groups, num_heads, head_dim = self.heads
         if self.num_kv == 2 and not self.has_gate:
             return projected_TP.view(-1, *self.heads), None
@@ -81,7 +87,7 @@ class Attention(Heads, Mixer):
         return qkv_TGXD, gate.unflatten(2, (num_heads - 2, -1)).sigmoid() if self.has_gate else None
 
     def _normalize_values_(self, qkv_TGXD: torch.Tensor, trains: bool) -> Gradient | None:
-        """In training, returns the norm's backward pass, if there is a norm."""
+        """Normalize the value heads in place, if they have a norm. In training, return that norm's backward pass."""
         if self.value_eps is None or self.num_kv == 0:
             return None
         norm, values_TGD = functools.partial(normalize_without_weight, eps=self.value_eps), qkv_TGXD[:, :, -1]
@@ -90,7 +96,11 @@ class Attention(Heads, Mixer):
         return (lambda grad_TGD: with_gradient(norm, before_TGD)[1](grad_TGD)) if trains else None
 
     def _own_gradient(self, grad_TGXD: torch.Tensor, of_values: Gradient | None) -> torch.Tensor:
-        """The gradient of the heads that the projection has, by group, from that of all heads, which it overwrites."""
+        """Return the gradient of the heads that the QKV projection computes, [T, G, columns].
+
+        `grad_TGXD` is the gradient of all heads, and is overwritten. `of_values` is the backward pass of the values'
+        norm.
+        """
         if of_values is not None:
             (grad_TGXD[:, :, -1],) = of_values(grad_TGXD[:, :, -1])
         if self.num_kv == 1:

@@ -1,4 +1,4 @@
-"""The module of self-attention with the options that megatron-core's lacks.
+"""The self-attention module, with options that megatron-core's `SelfAttention` lacks.
 
 These are a sigmoid gate on the output (arXiv:2505.06708), a norm on the values, values that come from the keys'
 projection, and keys and values that come from an earlier layer (arXiv:2405.12981).
@@ -20,7 +20,9 @@ from nemo_aligner.layers.overrides import num_projected_kv
 
 
 class AttentionLayer(SelfAttention):
-    """In `linear_qkv`, each group has its queries, its key and its value unless they come from elsewhere, then gates.
+    """Self-attention with an optional output gate, a value norm, and keys and values that layers can share.
+
+    In `linear_qkv`, each group has its queries, its key and its value unless they come from elsewhere, then gates.
 
     Attributes:
         shared_kv: keys after RoPE and values, [S, B, G, 2, D]. For the duration of a call, the `Layer` puts those of
@@ -78,7 +80,11 @@ class AttentionLayer(SelfAttention):
     def _keys_and_values(
         self, own_kv: torch.Tensor, inference_params: Any, angles: torch.Tensor | None
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Of all positions so far, [S, B, G, D] each, from the projection's [S, B, G, 1 or 2, D]."""
+        """Return the keys after RoPE and the values of all positions so far, [S, B, G, D] each.
+
+        `own_kv` is the projection's output for the new positions, [S, B, G, 1 or 2, D]. During decoding, their keys and
+        values are added to the KV cache in `inference_params`.
+        """
         key, value = own_kv[:, :, :, 0], own_kv[:, :, :, -1]
         if self.k_layernorm is not None:
             key = self.k_layernorm(key)
@@ -88,10 +94,10 @@ class AttentionLayer(SelfAttention):
         return self._rotated(key, angles, len(key)), value
 
     def _rotated(self, heads_SBND: torch.Tensor, angles: torch.Tensor | None, end: int) -> torch.Tensor:
-        """The heads are those of the positions before `end`."""
+        """Apply RoPE to the heads of the last positions before `end`. Without `angles`, return the heads unchanged."""
         if angles is None:
             return heads_SBND
-        own_S11A = angles[end - len(heads_SBND) : end].flatten(1)[:, None, None]  # a pack's lack one dimension
+        own_S11A = angles[end - len(heads_SBND) : end].flatten(1)[:, None, None]  # a pack's angles lack one dimension
         return apply_rotary_pos_emb(heads_SBND, own_S11A, self.config)
 
 

@@ -16,6 +16,7 @@ from nemo_aligner.layers.per_layer_inputs import split_stream
 
 
 def carry_along_layers_(block: TransformerBlock) -> None:
+    """Patch a block's forward pass, in place, so that it carries per-layer inputs and shared KV between its layers."""
     block.forward = functools.partial(_forward, block, block.forward)
     block._checkpointed_forward = functools.partial(_checkpointed_forward, block)
 
@@ -39,7 +40,10 @@ def _forward(
 def _checkpointed_forward(
     block: TransformerBlock, hidden_states: torch.Tensor, context: dict[str, torch.Tensor], **options: Any
 ) -> torch.Tensor:
-    """Activation checkpointing with the block's two methods. Its own would let no gradient reach carried tensors."""
+    """Run the block's layers with activation checkpointing, by the `recompute_method` "uniform" or "block".
+
+    It replaces megatron-core's implementation, which would let no gradient reach the carried tensors.
+    """
     layers, size = list(block.layers), block.config.recompute_num_layers
     if block.config.recompute_method == "uniform":
         groups, others = [layers[first : first + size] for first in range(0, len(layers), size)], []

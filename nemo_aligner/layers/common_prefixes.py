@@ -1,4 +1,4 @@
-"""Finds the groups of token sequences that begin alike, for sampling and for training."""
+"""Finds groups of token sequences that share a prefix, for sampling and for training."""
 
 from array import array
 from collections import defaultdict
@@ -12,20 +12,20 @@ SHORTEST_PREFIX = 16  # tokens; fewer save less than it costs to attend to them 
 
 
 class PrefixGroup(NamedTuple):
-    """The sequences with the ascending indices `members` have the same first `length` tokens."""
+    """A group of sequences, with the ascending indices `members`, that share their first `length` tokens."""
 
     length: int
     members: list[int]
 
 
 def prefix_groups(sequences: Sequence[Sequence[int]], limits: Sequence[int]) -> list[PrefixGroup]:
-    """The disjoint groups that save the most tokens, in the order of their first members.
+    """Return the disjoint groups of sequences whose shared prefixes save the most tokens, ordered by first member.
 
     Sequences that differ within their first `SHORTEST_PREFIX` tokens are not read any further.
 
     Args:
         sequences: lists or NumPy arrays.
-        limits: how many tokens of each may be shared at most.
+        limits: how many tokens of each sequence may be shared at most.
     """
     by_start: dict[tuple[int, ...], list[int]] = defaultdict(list)
     for index, (tokens, limit) in enumerate(zip(sequences, limits, strict=True)):
@@ -51,7 +51,9 @@ def _common_length(first: bytes, second: bytes) -> int:
 
 
 def _best_ranges(common: list[int]) -> list[tuple[int, int, int]]:
-    """The prefix length, start and end of ranges of sorted sequences; `common` has what each shares with the next.
+    """Return (prefix length, start, end) for the disjoint ranges of sorted sequences that save the most tokens.
+
+    `common[i]` is the length of the prefix that sequence i shares with sequence i + 1.
 
     The ranges that share a prefix form a tree. Bottom up, a range is kept if it saves more than the best within it.
     """

@@ -1,4 +1,4 @@
-"""Says when Triton is compiling or tuning kernels, during which the GPU is idle."""
+"""Tells the user when Triton is compiling or tuning kernels, during which the GPU is idle."""
 
 import functools
 import time
@@ -16,7 +16,11 @@ class _Notes:
         self._count, self._last, self._due = 0, -_PAUSE_S, 0.0
 
     def before(self, **details: Any) -> None:
-        """Triton's hook for a kernel that this process has not loaded yet; tuning compiles one for each candidate."""
+        """Count a kernel compilation, and print a progress note if one is due.
+
+        Triton calls this hook for each kernel that this process has not loaded yet. Tuning compiles a kernel for each
+        candidate.
+        """
         now = time.monotonic()
         if now - self._last >= _PAUSE_S:
             self._due = now + _FIRST_NOTE_S
@@ -31,7 +35,7 @@ class _Notes:
 
 @functools.cache
 def announce_compilation() -> None:
-    """Install Triton's hooks, unless they are taken. Triton has them since version 3.4."""
+    """Install Triton hooks that report long kernel compilations, unless other hooks are set. Needs Triton 3.4."""
     import triton
 
     knobs = getattr(triton, "knobs", None)

@@ -23,7 +23,10 @@ def plan_attention(
     position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
     has_sinks: bool = False,
 ) -> tuple[torch.Tensor, Planned]:  # fmt: skip
-    """Once in a step, for all layers with this window: the page of each newest token, int64 [B], and its attention."""
+    """Prepare the attention of one decode step, once for all layers with this window.
+
+    Return the KV page of each row's newest token, int64 [B], and the function that computes a layer's attention.
+    """
     page_size = keys_PGSD.size(2)
     groups = [
         _Rows(position_B, table_BN, page_size, window, *each) for each in _sharing(position_B, table_BN, page_size)
@@ -44,7 +47,11 @@ def plan_attention(
 
 
 def _sharing(position_B: torch.Tensor, table_BN: torch.Tensor, page_size: int) -> list[tuple[Any, int]]:
-    """Groups of rows, as an index or a slice, each with the number of first pages that all its rows have in common."""
+    """Group the rows that share leading KV pages.
+
+    Return each group's rows, as an index or a slice, with the number of leading pages that they all have in common. The
+    remaining rows form one group with 0 shared pages.
+    """
     if table_BN.size(1) == 1:
         return [(slice(None), 0)]
     _, group_B, counts = table_BN[:, 0].unique(return_inverse=True, return_counts=True)
@@ -60,7 +67,7 @@ def _sharing(position_B: torch.Tensor, table_BN: torch.Tensor, page_size: int) -
 
 
 class _Rows:
-    """Rows whose first `num_shared` pages are read once for all of them."""
+    """A group of rows in a decode step, whose first `num_shared` KV pages are read once for all of them."""
 
     def __init__(
         self, position_B: torch.Tensor, table_BN: torch.Tensor, page_size: int, window: int | None, rows: Any,
@@ -79,7 +86,10 @@ class _Rows:
     def attend(
         self, query_BGQD: torch.Tensor, keys_PGSD: torch.Tensor, values_PGSD: torch.Tensor, options: AttentionOptions
     ) -> torch.Tensor:
-        """The context [B, G, Q, D] of scaled queries. For so few, GEMMs are faster on a CPU than fused attention."""
+        """Return the attention output [B, G, Q, D] of queries that are already scaled.
+
+        For so few queries, GEMMs are faster on a CPU than fused attention.
+        """
         num_rows, start = len(query_BGQD), self._start
         scores_BGQT = (self._own(keys_PGSD) @ query_BGQD.mT).mT
         if start:
@@ -97,13 +107,16 @@ class _Rows:
         return context_BGQD
 
     def _own(self, cached_PGSD: torch.Tensor) -> torch.Tensor:
-        """A view where a page holds a whole row: the `Scheduler` keeps these in the order of the rows."""
+        """Return the cached keys or values [B, G, T, D] that follow the rows' shared pages.
+
+        If a page holds a whole row, the result is a view, because the `Scheduler` keeps such pages in row order.
+        """
         rows_BGTD = cached_PGSD[: len(self._own_BN)] if self._has_whole_rows else in_pages(cached_PGSD, self._own_BN)
         return rows_BGTD[:, :, : self._num_own]
 
 
 def in_pages(cached_PGSD: torch.Tensor, table_BN: torch.Tensor) -> torch.Tensor:
-    """The keys or values of rows with these pages, [B, G, T, D]."""
+    """Gather each row's keys or values from the KV pages that `table_BN` lists for it, as [B, G, T, D]."""
     num_groups = cached_PGSD.size(1)
     index_BGN = table_BN.long()[:, None] * num_groups + torch.arange(num_groups, device=table_BN.device)[:, None]
     return (

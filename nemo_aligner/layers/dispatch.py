@@ -1,4 +1,4 @@
-"""An operation is written twice: with torch in this folder, and under the same names as a kernel in `kernels/`."""
+"""Chooses between an operation's PyTorch code in this folder and its GPU kernel of the same name in `kernels/`."""
 
 import functools
 import importlib.metadata
@@ -21,7 +21,7 @@ _COMPILER = ("triton.compiler.", "triton.runtime.build")
 
 @functools.cache
 def _module(name: str) -> ModuleType:
-    """Imported when it is needed: Triton is installed only where there is a GPU."""
+    """Import a module on first use, because Triton is installed only where there is a GPU."""
     announce_compilation()
     return importlib.import_module(name)
 
@@ -32,7 +32,7 @@ def has_kernels(x: torch.Tensor) -> bool:
 
 @functools.cache
 def linear_attention_problem() -> str | None:
-    """Why the kernels of flash-linear-attention cannot be used, with the fix; None if they can."""
+    """Return why the kernels of flash-linear-attention cannot be used, with the fix; None if they can."""
     fix = "pip install 'fla-core>=0.6.2,<0.7'"
     try:
         version = Version(importlib.metadata.version("fla-core"))
@@ -43,18 +43,22 @@ def linear_attention_problem() -> str | None:
 
 
 def _is_before_launch(error: Exception) -> bool:
-    """Whether Triton has failed before the kernel wrote anything. Its compiler passes raise plain RuntimeErrors."""
+    """Return whether an error is a failure of Triton to compile or launch a kernel, so that nothing was written.
+
+    Triton's compiler passes raise plain RuntimeErrors, so the traceback and the message are checked too.
+    """
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
     is_of_compiler = any(name.startswith(_COMPILER) for name in modules) or "PassManager::run failed" in str(error)
     return isinstance(error, _module("triton").TritonError) or (is_of_compiler and "out of memory" not in str(error))
 
 
 def with_kernel(in_torch: Operation, module: str = "") -> Operation:
-    """Have the kernel take its place where the first argument is on a GPU, unless it returns `NotImplemented`.
+    """Wrap a PyTorch operation so that the kernel of the same name runs instead if the first argument is on a GPU.
 
-    If Triton cannot compile or launch the kernel on this GPU, torch takes over for good, with a warning.
+    The PyTorch code runs if the kernel returns `NotImplemented`. If Triton cannot compile or launch the kernel on this
+    GPU, PyTorch takes over permanently, with a warning.
 
-    `module` has the kernel of an operation outside this folder.
+    `module` names the kernel's module, for an operation that is defined outside this folder.
     """
     module = module or in_torch.__module__.replace(".layers.", ".layers.kernels.")
     has_failed = False

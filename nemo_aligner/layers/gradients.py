@@ -15,7 +15,7 @@ from nemo_aligner.layers.weight_gradients import weight_gradient
 
 
 class Gradients:
-    """Gradients by parameter. Frozen parameters get none.
+    """Collects the gradient of each parameter during a layer's backward pass. Frozen parameters get none.
 
     Args:
         vectors: biases and norm parameters whose gradients the kernels write as partial sums, see `sums`.
@@ -29,15 +29,18 @@ class Gradients:
         self._found: dict[int, torch.Tensor | None] = {}
 
     def sums(self, vector: torch.Tensor | None) -> torch.Tensor | None:
-        """The buffer [Z, C] that must be filled for one of `vectors`; None if it is absent or frozen."""
+        """Return the buffer [Z, C] that the caller must fill with partial sums of the gradient of one of `vectors`.
+
+        The result is None if the vector is absent or frozen.
+        """
         return None if vector is None else self._parts[id(vector)]
 
     def norm_sums(self, norm: NormWeights | AllHeadsNorm | None) -> list[torch.Tensor | None]:
-        """`sums` of a norm's scale and shift."""
+        """Return the buffers for the partial gradient sums of a norm's scale and shift; None if absent or frozen."""
         return [self.sums(vector) for vector in vectors_of(norm)]
 
     def add_matrix(self, weight_OI: torch.Tensor, grad_TO: torch.Tensor, x_TI: torch.Tensor) -> None:
-        """Compute the gradient of the weight in `x_TI @ weight_OI.T`."""
+        """Compute and record the gradient of the weight in `x_TI @ weight_OI.T`, unless the weight is frozen."""
         if weight_OI.requires_grad:
             self._found[id(weight_OI)] = weight_gradient(weight_OI, grad_TO, x_TI, self._fuse)
 
@@ -45,20 +48,20 @@ class Gradients:
         self._found[id(parameter)] = gradient
 
     def finish(self, parameters: Sequence[torch.Tensor]) -> list[torch.Tensor | None]:
-        """What a backward pass returns for these parameters."""
+        """Reduce the partial sums, and return each parameter's gradient for autograd; None for a frozen parameter."""
         self._found.update(zip(map(id, self._vectors), self._sums.finish(self._fuse), strict=True))
         return [self._found[id(parameter)] if parameter.requires_grad else None for parameter in parameters]
 
 
 def vectors_of(*norms: NormWeights | AllHeadsNorm | None) -> list[torch.Tensor | None]:
-    """Scale and shift of each norm; None for those that are absent."""
+    """Return the scale and the shift of each norm in one list, with None for each that is absent."""
     return [getattr(norm, name, None) for norm in norms for name in ("weight", "bias")]
 
 
 def with_autograd(
     function: Callable[[torch.Tensor, Record], torch.Tensor], x: torch.Tensor, record: Record
 ) -> tuple[torch.Tensor, Callable[[torch.Tensor, Gradients], torch.Tensor]]:
-    """`function(x, record)`, and its backward pass by autograd, apart from any graph around it.
+    """Return `function(x, record)` and its backward pass, which uses autograd on a graph of its own.
 
     The backward pass can be called once. It adds the gradients of the record's parameters and returns that of `x`.
     """

@@ -1,4 +1,4 @@
-"""From the QKV projection to what attention reads: norms of queries and keys, RoPE (arXiv:2104.09864), the KV cache.
+"""Prepares the QKV projection for attention: query and key norms, RoPE (arXiv:2104.09864), writes to the KV cache.
 
 The norms are of each head, as in Qwen3, or of all heads of a token together, as in OLMo 2.
 
@@ -30,8 +30,8 @@ class Heads:
         heads: (G, X, D), the shape of a token's QKV projection.
         query_norm, key_norm: of single heads, or of all heads together; None without. A layer that `reads` its keys has
             no norm for them, and its own keys and values are placeholders.
-        reads, provides: the `kv_key` of what it takes from an earlier layer, or gives to later ones.
-        carried: in training, those that it reads, [T, G, 2, D].
+        reads, provides: the `kv_key` of the keys and values that it takes from an earlier layer or gives later ones.
+        carried: in training, the keys and values that it reads, [T, G, 2, D].
     """
 
     attention: AttentionOptions
@@ -44,12 +44,12 @@ class Heads:
 
 
 def kv_key(layer: int) -> str:
-    """The name of a layer's keys and values among the tensors that are carried along the layers."""
+    """Return the name of a layer's keys and values among the tensors that are carried along the layers."""
     return f"keys and values of layer {layer}"
 
 
 class CachePlaces(NamedTuple):
-    """A layer's cache; and of each token its page there and its position in its row, int64."""
+    """A layer's KV cache, with each token's page in that cache and its position in its row, both int64."""
 
     keys_PGSD: torch.Tensor
     values_PGSD: torch.Tensor
@@ -58,9 +58,9 @@ class CachePlaces(NamedTuple):
 
 
 def angles_of_layer(table: torch.Tensor | None, options: AttentionOptions, num_channels: int) -> torch.Tensor | None:
-    """A layer's angles [..., A], from those of both kinds of layers side by side; None without RoPE.
+    """Return a layer's RoPE angles [..., A]; None if the layer has no RoPE.
 
-    The first kind rotates `num_channels` channels.
+    `table` has the angles of both kinds of layers side by side. The first kind rotates `num_channels` channels.
     """
     if table is None or options.angles is None:
         return None
@@ -68,7 +68,7 @@ def angles_of_layer(table: torch.Tensor | None, options: AttentionOptions, num_c
 
 
 def cos_and_sin(angles_TA: torch.Tensor) -> torch.Tensor:
-    """[T, 2, A]."""
+    """Return the cosines and the sines of the angles, stacked as [T, 2, A]."""
     return torch.stack([angles_TA.cos(), angles_TA.sin()], dim=1)
 
 
@@ -76,7 +76,11 @@ def cos_and_sin(angles_TA: torch.Tensor) -> torch.Tensor:
 def prepare_heads(
     qkv_TGXD: torch.Tensor, layer: Heads, rope_T2A: torch.Tensor | None, cache: CachePlaces | None = None
 ) -> torch.Tensor:
-    """The heads [T, G, X, D] for attention; without norms, in place. Channel i is rotated with channel i + A."""
+    """Apply the query and key norms and RoPE, and return the heads [T, G, X, D] for attention.
+
+    Given a `cache`, also write the keys and values to it. Without norms, `qkv_TGXD` is changed in place. Channel i is
+    rotated with channel i + A.
+    """
     if layer.query_norm:
         norms = (_QUERIES, layer.query_norm), (_KEYS, layer.key_norm or layer.query_norm)
         normed = (_normalize(norm, qkv_TGXD[:, :, part], norm.weight, norm.bias) for part, norm in norms)
@@ -98,7 +102,11 @@ def heads_gradient_(
     grad_TGXD: torch.Tensor, qkv_TGXD: torch.Tensor, layer: Heads, rope_T2A: torch.Tensor | None,
     of_bias_ZC: torch.Tensor | None, *of_norms_ZC: torch.Tensor | None,
 ) -> None:  # fmt: skip
-    """Backward of `prepare_heads`, in place. Sums for `ColumnSums`: the projection's bias, each norm's scale, shift."""
+    """Backpropagate through RoPE and the query and key norms, overwriting `grad_TGXD` with the projection's gradient.
+
+    This is the backward pass of `prepare_heads`. It also fills buffers of `ColumnSums`: `of_bias_ZC` for the
+    projection's bias, and `of_norms_ZC` for the scale and the shift of the query norm and then of the key norm.
+    """
     inverse_T2A = None if rope_T2A is None else torch.stack([rope_T2A[:, 0], -rope_T2A[:, 1]], dim=1)
     prepare_heads(grad_TGXD, _without_norms(layer), inverse_T2A)
     for part, norm, sums in ((_QUERIES, layer.query_norm, of_norms_ZC[:2]), (_KEYS, layer.key_norm, of_norms_ZC[2:])):
@@ -112,7 +120,7 @@ def heads_gradient_(
 
 
 def _without_norms(layer: Heads) -> Heads:
-    """The kernels lack some norms, but can do the rest."""
+    """Return the layer without its query and key norms. The kernels lack some norms, but can do the rest."""
     return replace(layer, query_norm=None, key_norm=None)
 
 

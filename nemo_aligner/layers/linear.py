@@ -32,7 +32,7 @@ class Linear:
     def forward(
         self, x_TI: torch.Tensor, activation: Activation | None = None
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """The output, and for the backward pass that of the adapter's first matrix, [T, R], if there is an adapter.
+        """Return the layer's output, and the output [T, R] of LoRA's first matrix for the backward pass, or None.
 
         A column-parallel layer adds its bias and applies `activation`. A row-parallel layer leaves its bias to the
         caller, and may return partial sums [Z, T, O] for `add_norm`.
@@ -80,6 +80,6 @@ class LinearBackward:
 
 
 def own_columns(x: torch.Tensor) -> torch.Tensor:
-    """A view of this tensor-parallel rank's share of the last dimension."""
+    """Return a view of this tensor-parallel rank's share of the last dimension."""
     num_ranks = parallel_state.get_tensor_model_parallel_world_size()
     return x if num_ranks == 1 else x.chunk(num_ranks, dim=-1)[parallel_state.get_tensor_model_parallel_rank()]

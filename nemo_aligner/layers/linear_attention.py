@@ -25,6 +25,7 @@ def delta_rule(
     query_TGK: torch.Tensor, key_TGK: torch.Tensor, value_TNV: torch.Tensor, log_decay_TN: torch.Tensor,
     beta_TN: torch.Tensor, state_QNKV: torch.Tensor, segments: Segments,
 ) -> tuple[torch.Tensor, torch.Tensor]:  # fmt: skip
+    """Run the gated delta rule over sequences, and return the outputs [T, N, V] and the final states."""
     return _in_chunks(*_normalized(query_TGK, key_TGK), value_TNV, log_decay_TN, beta_TN, state_QNKV, segments)
 
 
@@ -33,6 +34,7 @@ def state_space(
     query_TGK: torch.Tensor, key_TGK: torch.Tensor, value_TNV: torch.Tensor, log_decay_TN: torch.Tensor,
     state_QNKV: torch.Tensor, segments: Segments,
 ) -> tuple[torch.Tensor, torch.Tensor]:  # fmt: skip
+    """Run Mamba-2's recurrence over sequences, and return the outputs [T, N, V] and the final states."""
     return _in_chunks(query_TGK, key_TGK, value_TNV, log_decay_TN, None, state_QNKV, segments)
 
 
@@ -41,6 +43,7 @@ def delta_rule_step_(
     query_BGK: torch.Tensor, key_BGK: torch.Tensor, value_BNV: torch.Tensor, log_decay_BN: torch.Tensor,
     beta_BN: torch.Tensor, state_BNKV: torch.Tensor,
 ) -> torch.Tensor:  # fmt: skip
+    """Advance each state by one token of the gated delta rule, in place, and return the outputs [B, N, V]."""
     query_BN1K, key_BN1K = (_per_head(x, state_BNKV) for x in _normalized(query_BGK, key_BGK))
     state_BNKV *= log_decay_BN.exp()[:, :, None, None]
     # one pass over the state for both; the output then gets this token's update separately
@@ -54,6 +57,7 @@ def state_space_step_(
     query_BGK: torch.Tensor, key_BGK: torch.Tensor, value_BNV: torch.Tensor, log_decay_BN: torch.Tensor,
     state_BNKV: torch.Tensor,
 ) -> torch.Tensor:  # fmt: skip
+    """Advance each state by one token of Mamba-2's recurrence, in place, and return the outputs [B, N, V]."""
     state_BNKV *= log_decay_BN.exp()[:, :, None, None]
     state_BNKV.addcmul_(_per_head(key_BGK, state_BNKV).mT, value_BNV[:, :, None])
     return (_per_head(query_BGK, state_BNKV) @ state_BNKV).squeeze(2)
@@ -66,7 +70,7 @@ def _normalized(query: torch.Tensor, key: torch.Tensor) -> tuple[torch.Tensor, t
 
 
 def _per_head(x_BGK: torch.Tensor, state_BNKV: torch.Tensor) -> torch.Tensor:
-    """float32 [B, N, 1, K]."""
+    """Repeat each group's query or key for each of the group's value heads, as float32 [B, N, 1, K]."""
     heads_per_group = state_BNKV.size(1) // x_BGK.size(1)
     return x_BGK.float()[:, :, None].expand(-1, -1, heads_per_group, -1).flatten(1, 2)[:, :, None]
 
@@ -75,11 +79,15 @@ def _in_chunks(
     query_TGK: torch.Tensor, key_TGK: torch.Tensor, value_TNV: torch.Tensor, log_decay_TN: torch.Tensor,
     beta_TN: torch.Tensor | None, state_QNKV: torch.Tensor, segments: Segments,
 ) -> tuple[torch.Tensor, torch.Tensor]:  # fmt: skip
-    """Matmuls within all chunks at once. Only the state goes from chunk to chunk, for all sequences together."""
+    """Compute linear attention chunk by chunk, and return the outputs [T, N, V] and the final states.
+
+    It is the delta rule if `beta_TN` is given, and otherwise Mamba-2's recurrence. The matmuls within chunks run for
+    all chunks at once. Only the state goes from chunk to chunk, for all sequences together.
+    """
     chunks, num_groups = segments.chunks, key_TGK.size(1)
 
     def chunked(x: torch.Tensor) -> torch.Tensor:
-        """[Z, G, 1 or R, C, channels]. Padding is zero, which leaves the state as it is."""
+        """Arrange tokens in chunks, as float32 [Z, G, 1 or R, C, channels]. Zero padding leaves the state unchanged."""
         padded = F.pad(x, (0, 0, 0, 0, 0, 1)).index_select(0, chunks.tokens).float()
         return padded.view(-1, CHUNK, num_groups, x.size(1) // num_groups, x.size(2)).permute(0, 2, 3, 1, 4)
 

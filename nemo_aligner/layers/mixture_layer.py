@@ -1,4 +1,4 @@
-"""The module that owns the parameters of a mixture of experts."""
+"""The module that owns the parameters of a mixture-of-experts (MoE) layer."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -25,7 +25,10 @@ _NORMS = "routed_norm", "routed_post_norm", "shared_norm", "shared_post_norm"  #
 
 
 class SigmoidRouter(TopKRouter):
-    """Its choice bias is not trained, and stays in float32: rounding it changes which experts are chosen."""
+    """An MoE router with a bias for the choice of experts, as sigmoid routing needs it.
+
+    The bias is not trained, and stays in float32, because rounding it changes which experts are chosen.
+    """
 
     def __init__(self, config: TransformerConfig):
         super().__init__(config)
@@ -39,9 +42,9 @@ class SigmoidRouter(TopKRouter):
 
 
 class MixtureOfExperts(MoELayer):
-    """megatron-core's layer, with its parameters, that needs no GPU and no sequence parallelism.
+    """An MoE layer with the parameters of megatron-core's, which needs neither a GPU nor sequence parallelism.
 
-    Its submodules only hold parameters. `GPTConfig` describes those that megatron-core does not have.
+    Its submodules only hold parameters. `GPTConfig` describes the submodules that megatron-core does not have.
     """
 
     _gathered: Experts | None = None
@@ -84,7 +87,7 @@ class MixtureOfExperts(MoELayer):
             self.router.register_parameter(name, scale)
 
     def forward(self, hidden_SBH: torch.Tensor) -> tuple[torch.Tensor, None]:
-        """Of tokens [S, B, H], or [S/TP, B, H] with sequence parallelism."""
+        """Return the output for hidden states [S, B, H], or [S/TP, B, H] with sequence parallelism, and no bias."""
         wait_for_parameters(*(module for module in self.modules() if module is not self))
         mixer, hidden_MH, is_split = self.mixer(), hidden_SBH.flatten(0, 1), self.config.sequence_parallel
         if isinstance(mixer, NormedExperts):
@@ -119,9 +122,10 @@ class MixtureOfExperts(MoELayer):
 
     @torch.no_grad()
     def gather(self) -> None:
-        """With expert parallelism, hold copies of all experts until `train`. Collective over their ranks.
+        """With expert parallelism, all-gather copies of all experts, and keep them until training mode is set again.
 
-        Each replica then generates at its own pace, without waiting for the others in every layer.
+        All expert-parallel ranks must call this. Each replica then generates at its own pace, without waiting for the
+        others in every layer.
         """
         own = self.weights()
         if own.are_split:
@@ -162,13 +166,16 @@ def is_of_parallel_expert(parameter: torch.Tensor) -> bool:
 
 
 def mixtures_of(chunks: list[torch.nn.Module]) -> list[MixtureOfExperts]:
-    """Those of a stage's `GPTModel`s."""
+    """Return the MoE layers in the `GPTModel`s among a pipeline stage's model chunks."""
     layers = (layer for chunk in chunks if isinstance(chunk, GPTModel) for layer in chunk.decoder.layers)
     return [layer.mlp for layer in layers if isinstance(layer.mlp, MixtureOfExperts)]
 
 
 def check_gathered(chunks: list[torch.nn.Module]) -> None:
-    """Refuse to generate with experts of other replicas, which would wait for ever once one of them has ended."""
+    """Raise RuntimeError if an MoE layer's experts are still split over expert-parallel ranks.
+
+    Generation with the experts of other replicas would hang as soon as one of the replicas has finished.
+    """
     if any(mixture.weights().are_split for mixture in mixtures_of(chunks)):
         raise RuntimeError("rollouts with expert parallelism need prepare_for_inference() on all ranks first")
 
@@ -181,7 +188,8 @@ _UNSUPPORTED = {
 
 
 def check_experts(config: TransformerConfig) -> None:
-    """
+    """Check that the MoE modules support the config's settings.
+
     Raises:
         ValueError: naming the setting that these modules do not support.
     """

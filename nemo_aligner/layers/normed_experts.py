@@ -1,4 +1,4 @@
-"""Routed experts beside a dense MLP, each with a norm before and after it, as in Gemma 4 26B-A4B.
+"""Routed experts in parallel with a dense MLP, each with a norm before and after it, as in Gemma 4 26B-A4B.
 
 Legend: M tokens, H hidden size.
 """
@@ -14,7 +14,11 @@ from nemo_aligner.layers.sublayer import Context, Mixer
 
 @dataclass(frozen=True)
 class NormedExperts(Mixer):
-    """The dense MLP is the shared expert of `experts`. The router reads a norm of its own, times `router_scale` [H]."""
+    """A mixer that adds the outputs of routed experts and of a dense MLP, each with a pre-norm and a post-norm.
+
+    The dense MLP is the shared expert of `experts`. The router's input is normalized separately, and multiplied by
+    `router_scale` [H].
+    """
 
     experts: Experts
     router_scale: torch.Tensor
@@ -27,7 +31,10 @@ class NormedExperts(Mixer):
         return self.output(x_TH, trains=context.trains)
 
     def output(self, x_MH: torch.Tensor, trains: bool = True, sequence_parallel: bool = False) -> torch.Tensor:
-        """[M, H]; differentiable if it `trains`. Collective like `mixture`."""
+        """Return the sum [M, H] of the normalized outputs of the routed experts and of the dense MLP.
+
+        The result is differentiable if `trains` is set. The call is collective over the same ranks as `mixture`.
+        """
         routed, hidden_MH = replace(self.experts, shared=None), _normed(x_MH, self.routed_norm)
         for_router_MH = normalize_without_weight(x_MH, self.routed_norm.eps) * self.router_scale * x_MH.size(1) ** -0.5
         if trains:

@@ -5,31 +5,34 @@ from typing import Any
 
 
 def settings_of_layer(model: Mapping[str, Any], layer: int) -> Mapping[str, Any]:
-    """The model's settings as they apply to a layer, counted from 0."""
+    """Return the model's settings with the overrides of one layer applied. Layers are counted from 0."""
     overrides = model.get("layer_overrides")
     return {**model, **overrides[layer]} if overrides and overrides[layer] else model
 
 
 def has_recurrent_layers(sublayers: Iterable[str] | None) -> bool:
-    """Given `GPTConfig.sublayers`. A hybrid family has the sizes of `recurrence` even if no layer uses them."""
+    """Return whether `GPTConfig.sublayers` lists a recurrent layer.
+
+    The setting `recurrence` does not tell: a hybrid family has its sizes even if no layer uses them.
+    """
     return any("recurrent" in each for each in sublayers or ())
 
 
 def all_values(model: Mapping[str, Any], key: str) -> list[Any]:
-    """The distinct values of a setting: the model's, then those of its layers. None is left out."""
+    """Return the distinct values of a setting other than None: first the model's, then its layers' overrides."""
     values = (each.get(key) for each in (model, *(model.get("layer_overrides") or ())))
     return list(dict.fromkeys(value for value in values if value is not None))
 
 
 def num_projected_kv(layer: Mapping[str, Any]) -> int:
-    """How many key and value heads each group has in the QKV projection of a layer with these settings: 2, 1 or 0."""
+    """Return how many key and value heads each group has in the QKV projection of a layer: 2, 1 or 0."""
     if layer.get("kv_source") is not None:
         return 0
     return 1 if layer.get("values_from_keys") else 2
 
 
 def pipeline_problem(model: Mapping[str, Any], num_chunks: int) -> str | None:
-    """Why the layers cannot be split into so many equal pipeline stages, virtual ones included; None if they can."""
+    """Return why the layers cannot form `num_chunks` equal pipeline stages, virtual ones included; None if they can."""
     overrides = model.get("layer_overrides") or ()
     for layer, own in enumerate(overrides):
         source = own.get("kv_source")

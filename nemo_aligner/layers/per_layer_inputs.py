@@ -23,14 +23,18 @@ from nemo_aligner.layers.sublayer import Context, Mixer
 
 @dataclass(frozen=True)
 class PerLayerEmbedding:
-    """This rank's rows [V, P] of each layer's table, and the projection [L * P, H] of word embeddings with its norm."""
+    """The weights that compute all layers' inputs from the tokens.
+
+    They are this rank's rows [V, P] of each layer's embedding table, and the projection [L * P, H] of the word
+    embeddings with its norm.
+    """
 
     tables: tuple[torch.Tensor, ...]
     projection: torch.Tensor
     norm: NormWeights
 
     def appended(self, embedded_MH: torch.Tensor, rows_MLP: torch.Tensor) -> torch.Tensor:
-        """The word embeddings followed by all layers' inputs, [..., H + L * P], given the tokens' table rows."""
+        """Return the word embeddings followed by all layers' inputs, [..., H + L * P], given the tokens' table rows."""
         projected_MLP = (F.linear(embedded_MH, self.projection) * embedded_MH.size(-1) ** -0.5).view_as(rows_MLP)
         normed_MLP = normalize(projected_MLP, self.norm.weight, self.norm.bias, self.norm)
         inputs_MLP = (normed_MLP + scaled(rows_MLP, rows_MLP.size(-1) ** 0.5)) * 0.5**0.5
@@ -39,7 +43,10 @@ class PerLayerEmbedding:
 
 @dataclass(frozen=True, kw_only=True)
 class PerLayerGate(Mixer):
-    """`projection @ (activation(gate @ x) * carried)`, with matrices [H, P] and [P, H] and the layer's input [M, P]."""
+    """A mixer that gates a layer's own input: `projection @ (activation(gate @ x) * carried)`.
+
+    `projection` is [H, P], `gate` is [P, H], and `carried` is the layer's input [M, P].
+    """
 
     gate: torch.Tensor
     projection: torch.Tensor
@@ -72,7 +79,10 @@ class PerLayerEmbeddingModule(MegatronModule):
         return PerLayerEmbedding(tables, self.projection.weight, self.norm.weights())
 
     def forward(self, embedded_SBH: torch.Tensor, tokens_BS: torch.Tensor) -> torch.Tensor:
-        """[S, B, H + L * P]; with sequence parallelism, of this rank's positions, like the word embeddings."""
+        """Return the word embeddings followed by all layers' inputs, [S, B, H + L * P].
+
+        With sequence parallelism, the result has only this rank's positions, like the word embeddings.
+        """
         wait_for_parameters(self.projection, self.norm)
         rows_SBLP = torch.stack([table(tokens_BS).transpose(0, 1) for table in self.tables.children()], dim=2)
         if self.config.sequence_parallel:
@@ -97,7 +107,7 @@ class PerLayerGateModule(ShardedModule):
         )  # fmt: skip
 
     def forward(self, hidden_SBH: torch.Tensor, input_SBP: torch.Tensor) -> torch.Tensor:
-        """What the sublayer adds to the residual stream, [S, B, H]."""
+        """Return the sublayer's normalized output [S, B, H], which is added to the residual stream."""
         wait_for_parameters(self.gate, self.projection)
         return self.norm(self.weights(input_SBP).compute(hidden_SBH))
 
@@ -109,18 +119,21 @@ def _replicated_linear(config: GPTConfig, num_inputs: int, num_outputs: int) -> 
 
 
 def input_key(layer: int) -> str:
-    """The name of a layer's input among the tensors that are carried along the layers."""
+    """Return the name of a layer's input among the tensors that are carried along the layers."""
     return f"input of layer {layer}"
 
 
 def stream_width(config: GPTConfig) -> int:
-    """The columns of the hidden states that one pipeline stage sends to the next."""
+    """Return the number of columns in the hidden states that one pipeline stage sends to the next."""
     return config.hidden_size + config.num_layers * (getattr(config, "per_layer_embedding_size", None) or 0)
 
 
 def split_stream(
     stream: torch.Tensor, num_layers: int, size: int
 ) -> tuple[torch.Tensor, torch.Tensor, dict[str, torch.Tensor]]:
-    """From [..., H + L * P]: the hidden states [..., H], all inputs [..., L * P], and each input by its `input_key`."""
+    """Split the tensor [..., H + L * P] that passes between pipeline stages into hidden states and per-layer inputs.
+
+    Return the hidden states [..., H], all inputs [..., L * P], and each layer's input by its `input_key`.
+    """
     hidden, inputs = stream.split([stream.size(-1) - num_layers * size, num_layers * size], dim=-1)
     return hidden.contiguous(), inputs, {input_key(layer): x for layer, x in enumerate(inputs.split(size, dim=-1))}

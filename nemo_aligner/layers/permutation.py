@@ -12,7 +12,7 @@ import torch
 
 
 class Permutation(NamedTuple):
-    """Both int64 [C]: the source of each row, and the destination of each."""
+    """A permutation of rows: `order_C` has the source of each row, and `places_C` its destination. Both are int64."""
 
     order_C: torch.Tensor
     places_C: torch.Tensor
@@ -23,11 +23,11 @@ class Permutation(NamedTuple):
         return cls(order_C, torch.empty_like(order_C).index_copy_(0, order_C, rows_C))
 
     def apply(self, x_MH: torch.Tensor, num_copies: int = 1) -> torch.Tensor:
-        """`x_MH.repeat_interleave(num_copies, 0)[order_C]`, [C, H]."""
+        """Return the rows repeated and permuted, [C, H]: `x_MH.repeat_interleave(num_copies, 0)[order_C]`."""
         return _Gather.apply(x_MH, self.order_C, self.places_C, num_copies)
 
     def undo(self, x_CH: torch.Tensor) -> torch.Tensor:
-        """The rows in their original order, [C, H]."""
+        """Return permuted rows in their original order, [C, H]."""
         return _Gather.apply(x_CH, self.places_C, self.order_C, 1)
 
 

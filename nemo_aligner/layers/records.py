@@ -10,7 +10,7 @@ Record = TypeVar("Record")
 
 
 def tensors_of(record: Any) -> list[torch.Tensor]:
-    """All tensors in a record, in the order of its fields."""
+    """Return all tensors in a record, in the order of its fields."""
     tensors = []
     for value in record if isinstance(record, tuple) else vars(record).values():
         if isinstance(value, torch.Tensor):
@@ -23,7 +23,7 @@ def tensors_of(record: Any) -> list[torch.Tensor]:
 
 
 def map_tensors(record: Record, function: Callable[[torch.Tensor], torch.Tensor]) -> Record:
-    """A copy of a record with `function` applied to each tensor. Modules in it stay as they are."""
+    """Return a copy of a record with `function` applied to each tensor. Modules in it stay as they are."""
 
     def mapped(value: Any) -> Any:
         if isinstance(value, torch.Tensor):

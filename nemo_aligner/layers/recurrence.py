@@ -22,7 +22,7 @@ from nemo_aligner.layers.segments import Segments
 
 
 class State(NamedTuple):
-    """What recurrent layers keep of sequences. Both have the same leading dimensions.
+    """The state that a recurrent layer keeps for sequences. Both tensors have the same leading dimensions.
 
     Attributes:
         window: [..., W - 1, C], the convolution's last inputs, in the model's dtype.
@@ -35,7 +35,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class StateSpec:
-    """A mixer keeps a `State` of these sizes for each sequence, on this tensor-parallel rank."""
+    """The sizes of the `State` that a recurrent mixer keeps for each sequence, on this tensor-parallel rank."""
 
     num_groups: int
     num_heads: int
@@ -48,19 +48,19 @@ class StateSpec:
         return 2 * self.num_groups * self.key_dim + self.num_heads * self.value_dim
 
     def zeros(self, sizes: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> State:
-        """The state before the first token, with these leading dimensions."""
+        """Return the all-zero state before the first token, with the leading dimensions `sizes`."""
         return State(
             torch.zeros(*sizes, self.conv_size - 1, self.num_convolved, dtype=dtype, device=device),
             torch.zeros(*sizes, self.num_heads, self.key_dim, self.value_dim, dtype=torch.float32, device=device),
         )
 
     def num_bytes(self, dtype: torch.dtype) -> int:
-        """Of one sequence in one layer."""
+        """Return the size in bytes of one sequence's state in one layer."""
         return sum(x.nbytes for x in self.zeros((), dtype, torch.device("meta")))
 
 
 def num_projected(sizes: Mapping[str, Any]) -> int:
-    """The columns P of the input projection on all ranks together; `sizes` is `GPTConfig.recurrence`."""
+    """Return the number P of the input projection's columns over all ranks; `sizes` is `GPTConfig.recurrence`."""
     num_values = sizes["num_heads"] * sizes["value_dim"]
     if sizes["kind"] == "short_conv":
         return 3 * num_values
@@ -77,23 +77,23 @@ class Recurrence:
     conv_bias: torch.Tensor | None
 
     def scan(self, projected_TP: torch.Tensor, segments: Segments, state: State | None) -> tuple[torch.Tensor, State]:
-        """The outputs [T, N * V] of sequences, and their states afterwards; differentiable.
+        """Return the outputs [T, N * V] of sequences, and their final states. The result is differentiable.
 
         Args:
-            state: [Q, ...] before them, not modified; None at their start.
+            state: the states [Q, ...] before these tokens, which are not modified; None at the sequences' start.
         """
         raise NotImplementedError
 
     def step_(self, projected_BP: torch.Tensor, state: State, is_active_B: torch.Tensor) -> torch.Tensor:
-        """The outputs [B, N * V] of one token of each sequence, without host synchronization.
+        """Process one token of each sequence, and return the outputs [B, N * V], without host synchronization.
 
-        `state` is updated in place for active sequences. That of the others stays exactly as it is, and their outputs
-        are meaningless.
+        `state` is updated in place for active sequences. The state of the others stays exactly as it is, and their
+        outputs are meaningless.
         """
         raise NotImplementedError
 
     def _convolve(self, signal_TC: torch.Tensor, segments: Segments, state: State | None) -> tuple[torch.Tensor, State]:
-        """The convolution, float32 [T, C], and the state with the window after it."""
+        """Return the causal convolution of sequences, float32 [T, C], and the state with its window updated."""
         state = state or self.spec.zeros((len(segments),), signal_TC.dtype, signal_TC.device)
         windows = segments.windows(self.spec.conv_size)
         inputs = torch.cat([state.window.flatten(0, 1), signal_TC]).index_select(0, windows.sources)
@@ -132,14 +132,16 @@ class ShortConvolution(Recurrence):
         return (self._convolve_step_(signal_BC, state, is_active_B) * gate_BC).to(signal_BC.dtype)
 
     def _split(self, projected_TP: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """The convolution's input and the output gate, [T, C] each."""
+        """Return the convolution's input, with the input gate applied, and the output gate, [T, C] each."""
         input_gate, output_gate, x = projected_TP.unflatten(1, (self.spec.num_groups, 3, -1)).unbind(2)
         return (input_gate * x).flatten(1), output_gate.flatten(1)
 
 
 @dataclass(frozen=True)
 class LinearRecurrence(Recurrence):
-    """The decay of a head is `-exp(log_rate) * softplus(rate + rate_bias)` in log space.
+    """A recurrence of a causal convolution, linear attention with a decaying state, and a gated norm.
+
+    The decay of a head is `-exp(log_rate) * softplus(rate + rate_bias)` in log space.
 
     Attributes:
         log_rate, rate_bias: [N]; `A_log` and `dt_bias` in the papers' code.
@@ -165,7 +167,10 @@ class LinearRecurrence(Recurrence):
         return self._gated(output_BNV, heads[2], gate_BNV).to(signal_BC.dtype)
 
     def _split(self, projected_TP: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """The convolution's input [T, C]; in float32 the gates [T, N, V] and the rates [1 or 2, T, N]."""
+        """Split the projection into the convolution's input [T, C], the gates [T, N, V] and the rates [1 or 2, T, N].
+
+        The gates and the rates are float32.
+        """
         spec = self.spec
         heads_per_group, num_convolved = spec.num_heads // spec.num_groups, spec.num_convolved // spec.num_groups
         ends = num_convolved, num_convolved + heads_per_group * spec.value_dim
@@ -175,7 +180,7 @@ class LinearRecurrence(Recurrence):
         return signal.flatten(1), gate.reshape(-1, spec.num_heads, spec.value_dim), rates.flatten(2)
 
     def _heads(self, convolved_TC: torch.Tensor, dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Queries and keys [T, G, K], values [T, N, V]."""
+        """Apply SiLU to the convolution's output, and split it into queries and keys [T, G, K] and values [T, N, V]."""
         spec = self.spec
         activated_TC = F.silu(convolved_TC).to(dtype)
         ends = spec.key_dim, 2 * spec.key_dim
@@ -201,13 +206,16 @@ class LinearRecurrence(Recurrence):
         raise NotImplementedError
 
     def _gated(self, output_TNV: torch.Tensor, value_TNV: torch.Tensor, gate_TNV: torch.Tensor) -> torch.Tensor:
-        """float32 [T, N * V]."""
+        """Apply the gated norm to linear attention's output, and return float32 [T, N * V]."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True)
 class GatedDeltaNet(LinearRecurrence):
-    """The rates are those of beta and of the decay. All heads, on all ranks, share `norm_weight` [V]."""
+    """The recurrence of a Gated DeltaNet layer.
+
+    A head's two rates determine beta and the decay. All heads, on all ranks, share `norm_weight` [V].
+    """
 
     def _attend(
         self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, rates: torch.Tensor, matrix: torch.Tensor,
@@ -231,7 +239,10 @@ class GatedDeltaNet(LinearRecurrence):
 
 @dataclass(frozen=True)
 class Mamba2(LinearRecurrence):
-    """Queries, keys and values are the paper's C, B and x; `skip` [N] is its D. `norm_weight` is [N * V]."""
+    """The recurrence of a Mamba-2 layer.
+
+    Queries, keys and values are the paper's C, B and x; `skip` [N] is its D. `norm_weight` is [N * V].
+    """
 
     skip: torch.Tensor
 

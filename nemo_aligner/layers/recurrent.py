@@ -21,7 +21,10 @@ from nemo_aligner.tensors import to_device_async
 
 @dataclass(frozen=True)
 class Recurrent(Mixer):
-    """`cache_index` is its place among the recurrent layers of its pipeline stage."""
+    """The mixer of a recurrent layer: input projection, recurrence and output projection.
+
+    `cache_index` is the layer's index among the recurrent layers of its pipeline stage.
+    """
 
     qkv: Linear
     recurrence: Recurrence
@@ -61,7 +64,7 @@ class Recurrent(Mixer):
 
 
 def recur_over_pack(projected_TP: torch.Tensor, recurrence: Recurrence, sequences: PackedSequences) -> torch.Tensor:
-    """The outputs [T, C] of a pack; differentiable.
+    """Run a recurrence over packed sequences, and return its outputs [T, C]. The result is differentiable.
 
     A shared prompt is computed once. A second pass continues each of its responses from the state after the prompt.
     """
@@ -75,9 +78,10 @@ def recur_over_pack(projected_TP: torch.Tensor, recurrence: Recurrence, sequence
 
 
 class _Plan(NamedTuple):
-    """The segments of both passes, and for each of the second the one of the first that it continues.
+    """The two passes of a recurrence over a pack: shared prompts and whole sequences first, then continuations.
 
-    `order_T` has the tokens of the first pass, then those of the second; `places_T` is its inverse.
+    `parents` has, for each segment of the second pass, the segment of the first pass that it continues. `order_T` has
+    the tokens of the first pass, then those of the second; `places_T` is its inverse.
     """
 
     first: Segments

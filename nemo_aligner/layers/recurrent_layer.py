@@ -20,7 +20,7 @@ from nemo_aligner.layers.sharded_module import ShardedModule, wait_for_parameter
 
 
 def state_spec(config: TransformerConfig) -> StateSpec | None:
-    """The state of each of the model's recurrent layers on one rank; None if no pipeline stage has any.
+    """Return the sizes of a recurrent layer's state on one rank; None if no pipeline stage has such a layer.
 
     Raises:
         ValueError: if tensor parallelism cannot split the groups evenly.
@@ -38,7 +38,10 @@ def state_spec(config: TransformerConfig) -> StateSpec | None:
 
 
 class RecurrentLayer(ShardedModule):
-    """Its linear layers have the names of attention's, so the same LoRA targets apply to them."""
+    """A Gated DeltaNet, Mamba-2 or short convolution layer, which takes the place of self-attention.
+
+    Its linear layers have the same names as attention's, so the same LoRA targets apply to them.
+    """
 
     applies_adapters = True
 
@@ -82,7 +85,10 @@ class RecurrentLayer(ShardedModule):
         self, hidden_SBH: torch.Tensor, inference_params: Any = None, packed_seq_params: PackedSequences | None = None,
         **_: Any,
     ) -> tuple[torch.Tensor, None]:  # fmt: skip
-        """Causal over each row, or each sequence of a pack; an attention mask has no effect."""
+        """Run the layer causally over each row, or each sequence of a pack, and return its output and output bias.
+
+        An attention mask has no effect.
+        """
         wait_for_parameters(*(module for module in (self.conv1d, self.norm) if module is not None))
         projected_SBP = with_adapter(self, "linear_qkv", hidden_SBH)[0]
         if packed_seq_params is not None:
@@ -92,7 +98,10 @@ class RecurrentLayer(ShardedModule):
         return with_adapter(self, "linear_proj", inner)
 
     def _over_rows(self, projected_SBP: torch.Tensor, inference_params: Any) -> torch.Tensor:
-        """While megatron-core decodes, the state is kept where attention keeps its KV cache."""
+        """Run the recurrence over each row of a batch, and return its output [S, B, channels].
+
+        While megatron-core decodes, the state is kept in `inference_params`, where attention keeps its KV cache.
+        """
         length, num_rows, _ = projected_SBP.shape
         continues = inference_params is not None and inference_params.sequence_len_offset > 0
         before = inference_params.key_value_memory_dict[self.layer_number] if continues else None

@@ -1,4 +1,4 @@
-"""Which experts a token goes to, and with which weights.
+"""MoE routing: chooses each token's experts and their weights.
 
 Legend: M tokens, H hidden size, E experts, K experts of a token.
 """
@@ -28,7 +28,7 @@ class SigmoidRouting:
     def route(
         self, hidden_MH: torch.Tensor, router_EH: torch.Tensor, top_k: int, normalizes: bool
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """The weights, float32 [M, K], and the numbers of each token's experts."""
+        """Choose `top_k` experts for each token, and return their weights, float32 [M, K], and their indices [M, K]."""
         with torch.autocast(hidden_MH.device.type, enabled=False):
             scores_ME = F.linear(hidden_MH.float(), router_EH.float()).sigmoid()
         ranked_ME = scores_ME.detach() + self.choice_bias
@@ -45,7 +45,10 @@ class SigmoidRouting:
 
 
 def softmax_route(logits_ME: torch.Tensor, top_k: int, normalizes: bool) -> tuple[torch.Tensor, torch.Tensor]:
-    """As `SigmoidRouting.route`. The softmax is over the chosen experts if it `normalizes`, else over all."""
+    """Choose `top_k` experts for each token, and return their softmax weights, float32 [M, K], and indices [M, K].
+
+    The softmax is over the chosen experts if `normalizes` is set, and otherwise over all experts.
+    """
     if not normalizes:
         return logits_ME.float().softmax(dim=-1).topk(top_k)
     logits_MK, chosen_MK = logits_ME.float().topk(top_k)

@@ -16,7 +16,10 @@ CHUNK = 64
 
 
 class Chunks(NamedTuple):
-    """The first chunks of all sequences, longest sequence first, then the second chunks of those that have one, etc.
+    """A layout of sequences in chunks of `CHUNK` tokens.
+
+    The first chunks of all sequences come first, longest sequence first. The second chunks of the sequences that have
+    one follow, and so on.
 
     Attributes:
         counts: the number of first chunks, of second chunks, and so on.
@@ -47,7 +50,10 @@ class Windows(NamedTuple):
 
 
 class Segments:
-    """Sequences of one token or more. Tables are computed on the host when first used, and shared by all layers."""
+    """The index tables of sequences that are laid end to end, each of one token or more.
+
+    Tables are computed on the host when first used, and shared by all layers.
+    """
 
     def __init__(self, lengths: Sequence[int], device: torch.device):
         self._lengths_Q, self._device = np.array(lengths, np.int64), device

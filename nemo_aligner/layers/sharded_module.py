@@ -1,4 +1,4 @@
-"""Modules with parameters outside linear layers."""
+"""Supports modules whose parameters are outside linear layers: their sharding, and waiting for their all-gather."""
 
 import torch
 from megatron.core.transformer.module import MegatronModule
@@ -9,7 +9,10 @@ class ShardedModule(MegatronModule):
     """A module whose own parameters may be split along their first dimension."""
 
     def add_parameter(self, name: str, values: torch.Tensor, is_split: bool = True) -> None:
-        """`values` are the initial values of this rank's shard."""
+        """Register a parameter whose shard on this rank has the initial `values`.
+
+        If `is_split` is set, it is marked as split over the tensor-parallel ranks along its first dimension.
+        """
         parameter = torch.nn.Parameter(values.to(self.config.params_dtype))
         if is_split:
             parameter.tensor_model_parallel, parameter.partition_dim, parameter.partition_stride = True, 0, 1
@@ -23,9 +26,10 @@ class ShardedModule(MegatronModule):
 
 
 def wait_for_parameters(*modules: torch.nn.Module) -> None:
-    """Call before reading the parameters of modules that are not called, as optimizers may still be gathering them.
+    """Wait until the optimizer has all-gathered the parameters of these modules.
 
-    megatron-core waits for them in the modules' hooks, Apex when a parameter is accessed.
+    Call this before reading the parameters of a module without calling the module. megatron-core waits for the
+    parameters in the modules' hooks, and Apex when a parameter is accessed.
     """
     for module in modules:
         for hook in module._forward_pre_hooks.values():

@@ -1,7 +1,8 @@
-"""In training, the tokens that several rows begin with are computed once per pack.
+"""Groups the training rows that share a prefix, so that the prefix is computed once per pack.
 
-They may be a whole prompt with several responses, or a prefix of different prompts. The first row of a bundle is whole.
-The others begin after the shared tokens, and attend to the first row's keys and values before their own.
+The prefix may be a whole prompt with several responses, or the start of different prompts. The first row of a group (a
+`Bundle`) is whole. The others begin after the shared tokens, and attend to the first row's keys and values before
+their own.
 """
 
 from collections.abc import Sequence
@@ -26,11 +27,13 @@ class Bundle:
 
 
 def bundles_of(rows: Sequence[tuple[torch.Tensor, torch.Tensor]], lengths: list[int], max_tokens: int) -> list[Bundle]:
-    """Every row, from `rows_of`, in one bundle. Only tokens before a row's loss are shared.
+    """Partition the rows from `rows_of` into shared-prefix groups. Only tokens before a row's loss are shared.
+
+    A row that shares nothing is a group of its own.
 
     Args:
-        lengths: of each row in a pack, without sharing.
-        max_tokens: of a bundle of several rows; 0 shares nothing.
+        lengths: the length of each row in a pack, without sharing.
+        max_tokens: the maximum length of a group of several rows; 0 shares nothing.
     """
     limits = [
         int(weights.nonzero()[0]) if length and max_tokens else 0

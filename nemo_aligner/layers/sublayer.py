@@ -20,7 +20,7 @@ from nemo_aligner.layers.recurrence import Recurrence, StateSpec
 
 
 class KVSpec(NamedTuple):
-    """A mixer keeps a key and a value [G, D] of each token in the paged KV cache."""
+    """The shape [G, D] of the key and of the value that a mixer keeps for each token in the paged KV cache."""
 
     num_groups: int
     head_dim: int
@@ -52,14 +52,19 @@ class Context(Protocol):
     def attend(
         self, qkv_TGXD: torch.Tensor, layer: Heads, cache_index: int
     ) -> tuple[torch.Tensor, AttentionBackward | None]:
-        """Causal attention [T, N * D] of a QKV projection, which it may overwrite; in training, its backward pass."""
+        """Return causal attention's output [T, N * D] for a QKV projection, and in training also its backward pass.
+
+        `qkv_TGXD` may be overwritten.
+        """
 
     def recur(self, projected: torch.Tensor, recurrence: Recurrence, cache_index: int) -> torch.Tensor:
-        """The recurrence's output for its input projection; in training, differentiable."""
+        """Return the recurrence's output for its input projection. In training, the result is differentiable."""
 
 
 class Mixer:
-    """Subclasses implement `compute`, which autograd differentiates, or `forward` with a backward pass of their own.
+    """The main computation of a residual sublayer, such as attention or an MLP, with its weights.
+
+    Subclasses implement `compute`, which autograd differentiates, or `forward` with a backward pass of their own.
 
     A mixer may depend on a tensor that is carried along the layers, such as an earlier layer's keys and values. It then
     has the tensor's name in its field `reads`; `with_carried` puts the tensor into its field `carried`, where it gets a
@@ -68,7 +73,7 @@ class Mixer:
 
     @property
     def cache(self) -> KVSpec | StateSpec | None:
-        """What it keeps of earlier tokens during generation."""
+        """The sizes of the KV cache or recurrent state that the mixer keeps during generation, if any."""
         return None
 
     @property
@@ -78,14 +83,14 @@ class Mixer:
 
     @property
     def vectors(self) -> list[torch.Tensor | None]:
-        """The other parameters whose gradients its backward pass writes to `Gradients.sums`."""
+        """The parameters, other than `output_bias`, whose gradients the backward pass writes to `Gradients.sums`."""
         return []
 
     def compute(self, x_TH: torch.Tensor, context: Context) -> torch.Tensor:
         raise NotImplementedError
 
     def forward(self, x_TH: torch.Tensor, context: Context) -> tuple[torch.Tensor, Backward | None]:
-        """The output [T, H] or its partial sums [Z, T, H]; and, if the context trains, the backward pass."""
+        """Return the output [T, H] or its partial sums [Z, T, H], and the backward pass, which is None in inference."""
         if not context.trains:
             return self.compute(x_TH, context), None
         output_TH, backward = with_autograd(lambda x, mixer: mixer.compute(x, context), x_TH, self)
@@ -94,7 +99,10 @@ class Mixer:
 
 @dataclass(frozen=True)
 class Sublayer:
-    """Norms and scales are None where a model has none. `stream_scale` [1] multiplies the stream after the sum."""
+    """A residual sublayer, which computes `hidden + scale * post_norm(mixer(norm(hidden)))`.
+
+    Norms and scales are None where a model has none. `stream_scale` [1] multiplies the stream after the sum.
+    """
 
     norm: NormWeights | None
     mixer: Mixer
@@ -104,7 +112,7 @@ class Sublayer:
 
 
 def with_carried(sublayers: tuple[Sublayer, ...], carried: Mapping[str, torch.Tensor]) -> tuple[Sublayer, ...]:
-    """The sublayers with those of the tensors that their mixers read."""
+    """Return the sublayers with the tensor that each mixer `reads` from `carried` put into its field `carried`."""
 
     def bound(sublayer: Sublayer) -> Sublayer:
         mixer: Any = sublayer.mixer

@@ -27,7 +27,10 @@ _LARGE_PRODUCT = 2**34
 def mixture_in_parts(
     hidden_MH: torch.Tensor, experts: "Experts", for_router_MH: torch.Tensor | None = None
 ) -> torch.Tensor:
-    """Five launches: scores, choices, their order, and the two products."""
+    """Return the weighted outputs [K, M, H] of each token's experts; NotImplemented for unsupported MoE options.
+
+    It takes five launches: the router's scores, the choices, their sort by expert, and two grouped GEMMs.
+    """
     has_more = experts.fc1.adapters or experts.fc2.adapters or experts.fc1.biases or experts.latent
     if has_more or experts.sigmoid_routing or experts.router_bias is not None or experts.activation.name is None:
         return NotImplemented
@@ -60,7 +63,7 @@ def _route_kernel(
     for part in tl.static_range(Z):
         score += tl.load(scores + (part * num_tokens + token) * E + e, mask=e < E, other=-float("inf"))
     score = score.to(weights.dtype.element_ty).to(tl.float32)  # as in training, so that it chooses the same
-    # K different experts even for scores that are NaN; their weights then are
+    # Choose K different experts even if the scores are NaN; their weights are then NaN too.
     left = tl.where(e < E, tl.where(score > -1e30, score, -1e30), -float("inf"))
     rank = tl.full([BLOCK], K, tl.int32)
     for k in tl.static_range(K):
@@ -80,7 +83,7 @@ def by_experts(chosen_C: torch.Tensor, num_experts: int) -> tuple[torch.Tensor, 
 
 @triton.jit(do_not_specialize=["size"])
 def _order_kernel(chosen, order, counts, size, BLOCK: tl.constexpr, EARLY: tl.constexpr):
-    """A counting sort, with a program for each expert."""
+    """Sort the choices' indices by expert, and count each expert's choices: a counting sort, one program per expert."""
     let_next_begin(EARLY)
     expert, c, first, count = tl.program_id(0), tl.arange(0, BLOCK), 0, 0
     wait_for_previous(EARLY)
@@ -115,7 +118,10 @@ class _GroupedProduct(torch.autograd.Function):
 
 
 def _tile(x: torch.Tensor, num_choices: int, num_experts: int, is_gated: bool) -> Tile:
-    """Mostly with all rows of an expert; the best of those tried on an H200 for the shape of Qwen3-30B-A3B."""
+    """Return the tile sizes for a grouped GEMM, such that one tile mostly holds all rows of an expert.
+
+    The sizes are the best of those tried on an H200 for the shape of Qwen3-30B-A3B.
+    """
     tokens = min(128, max(16, triton.next_power_of_2(2 * num_choices // num_experts)))
     if x.itemsize > 2:
         return Tile(32, 32, 32, 2)
@@ -132,9 +138,11 @@ def _grouped(
     order_C: torch.Tensor | None = None,
     weights_KM: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """The (activated) products [C, O] of rows in the order of their experts.
+    """Run a grouped GEMM: multiply each row by its expert's matrix, apply `activation` if any, and return [C, O].
 
-    With `order_C` alone, `x` has the tokens instead. With weights, too, the result is weighted, and in their order.
+    By default, the rows of `x` and of the result are sorted by expert. With `order_C` alone, `x` has one row per token
+    instead, and is gathered in that order. With `weights_KM` too, `x` is sorted by expert, and the result is multiplied
+    by the weights and stored in their order.
     """
     first, num_choices = matrices[0], len(x if order_C is None else order_C)
     is_gated = activation is not None and activation.is_gated
@@ -151,7 +159,11 @@ def _grouped(
 
 @functools.cache
 def _on_device(distances: tuple[int, ...], device: torch.device) -> torch.Tensor:
-    """Each expert has parameters of its own, wherever its optimizer has put them. Kept for CUDA graphs to read."""
+    """Return the offsets of the experts' matrices from the first one as a tensor on the device.
+
+    Each expert has its own parameters, wherever its optimizer has put them. The tensor is cached so that CUDA graphs
+    can keep reading it.
+    """
     return torch.tensor(distances, device=device)
 
 
@@ -188,7 +200,7 @@ def _grouped_kernel(
 
 
 def _of_matrices(grad_CO: torch.Tensor, x_CI: torch.Tensor, counts_E: torch.Tensor) -> torch.Tensor:
-    """The gradients of all experts' matrices, [E, O, I]."""
+    """Return the gradients of all experts' matrices, [E, O, I]."""
     size_out, size_in, tile = grad_CO.size(1), x_CI.size(1), 128 if x_CI.itemsize == 2 else 32
     grad_EOI = x_CI.new_empty(len(counts_E), size_out, size_in)
     _of_matrices_kernel[(triton.cdiv(size_in, tile), triton.cdiv(size_out, tile), len(counts_E))](

@@ -44,7 +44,10 @@ def heads_gradient_(
 
 
 def _options(layer: Heads, rope_T2A: torch.Tensor | None) -> dict[str, Any] | None:
-    """None for a LayerNorm, for a norm of heads that other ranks have, and for channels that make no pairs."""
+    """Return the keyword arguments of this module's kernels for a layer; None if the kernels do not support it.
+
+    They do not support a LayerNorm, a norm over heads that are split across ranks, or an odd number of channels.
+    """
     (num_groups, num_heads, head_dim), norm = layer.heads, layer.query_norm
     is_of_all = isinstance(norm, AllHeadsNorm)
     if head_dim % 2 or (norm and not norm.is_rms) or (isinstance(norm, AllHeadsNorm) and norm.is_split):
@@ -126,7 +129,11 @@ def _gradient_kernel(
 
 @triton.jit
 def _places(G, Q, D: tl.constexpr, A: tl.constexpr, BLOCK_N: tl.constexpr, BLOCK_C: tl.constexpr):
-    """This program's heads; a pair's first channel, the gap to its second, its place in a token; the heads' number."""
+    """Return the indices of the heads and channel pairs that this program processes.
+
+    They are the head indices, each pair's first channel, the gap to its second channel, the pair's offset within a
+    token, the number of heads, and the mask of valid pairs.
+    """
     kind, n, c = tl.program_id(1), tl.arange(0, BLOCK_N)[:, None], tl.arange(0, BLOCK_C)[None, :]
     head, num_heads = tl.where(kind == 0, n + n // Q * 2, n * (Q + 2) + Q - 1 + kind), tl.where(kind == 0, G * Q, G)
     first, gap = c + tl.where(c < A, 0, A), tl.where(c < A, A, D // 2 - A)

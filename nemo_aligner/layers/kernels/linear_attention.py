@@ -65,7 +65,10 @@ def _of_sequences(state_QNKV: torch.Tensor, segments: Segments) -> dict[str, Any
 
 
 def _can_run(query: torch.Tensor) -> bool:
-    """The chunked kernels would compute float32 as TF32."""
+    """Return whether flash-linear-attention's chunked kernels can run, with a backward pass if gradients are enabled.
+
+    They are used only for 16-bit inputs, because they would compute float32 as TF32.
+    """
     return query.itemsize == 2 and _is_installed() and (not torch.is_grad_enabled() or _has_backward())
 
 
@@ -78,7 +81,10 @@ def _is_installed() -> bool:
 
 @functools.cache
 def _has_backward() -> bool:
-    """flash-linear-attention refuses it where Triton computes it wrongly."""
+    """Return whether flash-linear-attention's backward pass works with this GPU and Triton version, and warn if not.
+
+    The library rejects the backward pass where Triton computes it wrongly.
+    """
     from fla.utils import IS_NVIDIA_HOPPER, TRITON_ABOVE_3_7_1
 
     if IS_NVIDIA_HOPPER and not TRITON_ABOVE_3_7_1:

@@ -1,7 +1,7 @@
 """`layers.packed_attention` as Triton kernels, in the way of FlashAttention-2 (arXiv:2307.08691).
 
-torch's has no soft cap, and would need a copy of a shared prompt for each response. Sums have a fixed order: one kernel
-has the gradient of queries, another that of keys and values. Scores are in units of log 2.
+PyTorch's attention has no soft cap, and would need a copy of a shared prompt for each response. Sums have a fixed
+order: one kernel computes the gradient of queries, another that of keys and values. Scores are in units of log 2.
 
 Legend: T tokens, G key/value groups of Q queries, N = G * Q, X = Q + 2, D channels per head.
 """
@@ -60,7 +60,7 @@ def attention_of_heads(
     num_tokens, num_groups, num_heads, head_dim = heads_TGXD.shape
     num_queries, sizes = num_heads - 2, score_options(heads_TGXD, options)
     context_TND = heads_TGXD.new_empty(num_tokens, num_groups * num_queries, head_dim)
-    # of each query the logarithm of its softmax's sum, and the product of its context with that one's gradient
+    # For each query: the log of its softmax's denominator, and the dot product of its output and the output's gradient.
     sums_2NT = heads_TGXD.new_empty(2, context_TND.size(1), num_tokens, dtype=torch.float32)
     is_tight = launch.shared_memory(heads_TGXD.device) < 780 * sizes["BLOCK_D"]  # the tiles above would not fit
     is_tight |= head_dim > 128 and launch.has_tensor_memory(heads_TGXD.device)
@@ -78,7 +78,7 @@ def attention_of_heads(
     def gradient(grad_TND: torch.Tensor) -> list[torch.Tensor]:
         grad_TND, grad_TGXD = grad_TND.contiguous(), torch.empty_like(heads_TGXD)
         run(_queries_kernel, _OF_QUERIES, context_TND, grad_TND, grad_TGXD)
-        # from each head of queries, so that a few groups have programs enough
+        # Key and value gradients are computed per query head, so that there are enough programs even with few groups.
         grad_TN2D = grad_TGXD[:, :, 1:] if num_queries == 1 else grad_TND.new_empty(*grad_TND.shape[:2], 2, head_dim)
         run(_keys_kernel, _OF_KEYS if head_dim <= 128 else _OF_WIDE_KEYS, grad_TND, grad_TN2D, grad_TN2D.stride(1))
         if num_queries > 1:
@@ -106,7 +106,7 @@ def _queries_kernel(
     WINDOW: tl.constexpr, OWN: tl.constexpr, OTHERS: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr,
     SCALE: tl.constexpr, SOFTCAP: tl.constexpr,
 ):  # fmt: skip
-    """The context of a block of queries; or, given `of_context`, their gradient."""
+    """Compute the attention output of a block of queries or, given the gradient `of_context`, their gradient."""
     n, d, width = tl.program_id(0), tl.arange(0, BLOCK_D)[None, :], G * (Q + 2) * D
     place, start, length, whole = _sequence(table, tl.program_id(1))
     first = (tl.cdiv(length, OWN) - 1 - tl.program_id(2)) * OWN  # those with the most keys begin
@@ -148,7 +148,7 @@ def _keys_kernel(
     OWN: tl.constexpr, OTHERS: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr, SCALE: tl.constexpr,
     SOFTCAP: tl.constexpr,
 ):  # fmt: skip
-    """The gradient of a block of keys and values from one head of queries, of all sequences that attend to them."""
+    """Compute one query head's gradient for a block of keys and values, over all sequences that attend to the block."""
     n, number, d, width = tl.program_id(0), tl.program_id(1), tl.arange(0, BLOCK_D)[None, :], G * (Q + 2) * D
     place, start, length, _ = _sequence(table, number)
     first, end = start + tl.program_id(2) * OWN, start + length

@@ -1,6 +1,6 @@
-"""`layers.products` as a Triton kernel for few tokens, which take as long as reading the weight. cuBLAS has the others.
+"""`layers.products` as a Triton kernel for so few tokens that reading the weight bounds the time.
 
-This one runs on any GPU; `hopper/products.py` takes its place where it can.
+cuBLAS computes the other matmuls. This kernel runs on any GPU; `hopper/products.py` takes its place where it can.
 
 Legend: M tokens, I inputs, O outputs, Z partial sums.
 """
@@ -21,7 +21,7 @@ _BYTES_AHEAD = 512
 
 
 class Tile(NamedTuple):
-    """A program's tokens and outputs, the inputs that it reads at a time, and how many such reads are under way."""
+    """A matmul program's tile: its tokens and outputs, the inputs that it reads at a time, and its pipeline stages."""
 
     tokens: int
     outputs: int
@@ -30,7 +30,10 @@ class Tile(NamedTuple):
     warps: int = 4
 
     def options(self, x_MI: torch.Tensor, activation: Activation | None) -> dict[str, Any]:
-        """For a kernel that calls `tile_product`; with fewer stages where shared memory has no room for them."""
+        """Return the launch arguments of a kernel that calls `tile_product`.
+
+        The number of stages is reduced if shared memory has no room for all of them.
+        """
         name, is_gated = (None, False) if activation is None else (activation.name, activation.is_gated)
         stage_bytes = (self.tokens + (1 + is_gated) * self.outputs) * self.inputs * x_MI.itemsize
         return {
@@ -47,7 +50,10 @@ def product(
 
 
 def product_in_parts(x_MI: torch.Tensor, weight_OI: torch.Tensor) -> torch.Tensor:
-    """A narrow matrix has too few tiles for all SMs unless its inputs are split, too (split-K)."""
+    """Return `x_MI @ weight_OI.T` as a split-K matmul: partial sums [Z, M, O], or [M, O], or NotImplemented.
+
+    A narrow matrix has too few tiles for all SMs unless its inputs are split, too.
+    """
     return _product(x_MI, weight_OI, None, None, may_split=True)
 
 
@@ -113,8 +119,11 @@ def tile_product(
     rows, is_row, weight, bias, o, size_out, size_in, stride_out, stride_in, TILE_I: tl.constexpr, NAME: tl.constexpr,
     IS_GATED: tl.constexpr,
 ):  # fmt: skip
-    """Outputs `o` of the tokens whose inputs begin at `rows`, float32; activated, if there is a NAME."""
-    SWAP: tl.constexpr = rows.shape[0] < 64  # Hopper's products take 64 rows: then these are of the weight
+    """Return a float32 matmul tile: the outputs `o` of the tokens whose inputs begin at the pointers `rows`.
+
+    The activation NAME is applied, if there is one.
+    """
+    SWAP: tl.constexpr = rows.shape[0] < 64  # Hopper's matmuls take 64 rows, so with fewer tokens the weight gives them
     gate = tl.zeros([rows.shape[0], o.shape[0]], tl.float32)
     if SWAP:
         gate = tl.zeros([o.shape[0], rows.shape[0]], tl.float32)

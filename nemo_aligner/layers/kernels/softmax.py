@@ -1,4 +1,4 @@
-"""What kernels with a softmax share: the soft cap; scores of attention, in units of log 2, block by block."""
+"""Helpers for kernels with a softmax: the soft cap, and attention scores in units of log 2, block by block."""
 
 from typing import Any
 
@@ -20,13 +20,16 @@ def score_options(heads: torch.Tensor, options: AttentionOptions) -> dict[str, A
 
 @triton.jit
 def scores_and_slopes(rows, columns, SCALE: tl.constexpr, SOFTCAP: tl.constexpr):
-    """Of queries and keys, in either order. The slopes are those of the soft cap."""
+    """Return the scaled and soft-capped attention scores, in units of log 2, and the soft cap's derivative.
+
+    `rows` and `columns` are queries and keys, in either order.
+    """
     return capped(tl.dot(rows, tl.trans(columns), input_precision="ieee"), SCALE, SOFTCAP, LOG2_E)
 
 
 @triton.jit
 def capped(x, SCALE: tl.constexpr, SOFTCAP: tl.constexpr, FACTOR: tl.constexpr):
-    """`softcapped(x * SCALE, SOFTCAP) * FACTOR`, and the cap's slope."""
+    """Return `softcapped(x * SCALE, SOFTCAP) * FACTOR`, and the soft cap's derivative."""
     y, slope = x * (SCALE * FACTOR), 1.0
     if SOFTCAP is not None:
         tanh = 1 - 2 / (1 + tl.exp2(x * (2 * SCALE * LOG2_E / SOFTCAP)))  # Triton has none for all devices
@@ -36,7 +39,10 @@ def capped(x, SCALE: tl.constexpr, SOFTCAP: tl.constexpr, FACTOR: tl.constexpr):
 
 @triton.jit
 def add_block(highest, total, mixed, score, value):
-    """Each query's highest score, and relative to it the sums of weights and of weighted values, with more keys."""
+    """Update an online softmax with one more block of scores and values.
+
+    Return each query's highest score and, relative to that score, its sums of weights and of weighted values.
+    """
     new_highest = tl.maximum(highest, tl.max(score, axis=1))
     fade, weight = tl.exp2(highest - new_highest), tl.exp2(score - new_highest[:, None])
     mixed = tl.dot(weight.to(value.dtype), value, mixed * fade[:, None], input_precision="ieee")

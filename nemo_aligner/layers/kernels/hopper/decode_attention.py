@@ -1,7 +1,7 @@
-"""The parts of `kernels.decode_attention`, for heads of 128 channels. Its legend holds here.
+"""Computes the partial results of `kernels.decode_attention` on Hopper, for heads of 128 channels.
 
 Once in a step, each program gets the list of the pages that it reads. So it can fetch them ahead across the ends of
-spans, and before the queries exist.
+spans, and before the queries exist. The legend of `kernels.decode_attention` holds here.
 """
 
 from collections.abc import Callable
@@ -26,7 +26,10 @@ _PAGE, _SPAN, _FIRST, _END, _ENTRY = map(tl.constexpr, range(5))
 def plan_parts(
     table_BN: torch.Tensor, plan: tuple[torch.Tensor, ...], num_programs: int, page_size: int, num_stages: int
 ) -> Callable[..., None]:
-    """What fills a layer's parts; `plan` is in blocks of whole pages."""
+    """List the KV pages that each program reads, and return the function that computes a layer's partial results.
+
+    `plan` must count in blocks of whole pages.
+    """
     (num_rows, num_pages), (bounds_B4, costs_B2, ends, bundle_BK) = table_BN.shape, plan
     longest = triton.cdiv(num_rows * (num_pages + 1), num_programs) + num_stages
     lists = table_BN.new_empty(num_programs, longest, _ENTRY.value)
@@ -103,7 +106,10 @@ def _page_and_end(entries, step):
 
 @gluon.jit
 def _fetch(cache, stage, page_and_end, is_wanted):
-    """The block of a page that is not full begins before the page, so that no position behind the span is read."""
+    """Start loading a page's keys and values into a stage of the rings, if `is_wanted`.
+
+    The block of a page that is not full begins before the page, so that no position after the span is read.
+    """
     keys, values, key_ring, value_ring, ready = cache
     page, end = page_and_end
     at = page * gl.num_programs(0) + gl.program_id(0), gl.minimum(end - keys.block_shape[1], 0), 0
@@ -117,7 +123,10 @@ def _part(
     heads, cache, entries, steps, row, bundles, parts, log_totals, Q: gl.constexpr, K: gl.constexpr,
     BLOCK_Q: gl.constexpr, SCALE: gl.constexpr, SOFTCAP: gl.constexpr,
 ):  # fmt: skip
-    """Of the span that `row` shares with its bundle, or without `bundles`, of its own."""
+    """Compute and store the partial attention result over this program's pages of one span.
+
+    The span is the prefix that `row` shares with its shared-prefix group or, if `bundles` is None, the row's own span.
+    """
     keys, _, key_ring, value_ring, ready = cache
     first_step, end_step, num_steps = steps
     S: gl.constexpr = keys.block_shape[1]
@@ -157,7 +166,7 @@ def _part(
 
 @gluon.jit
 def _queries(heads, row, bundles, Q: gl.constexpr, K: gl.constexpr, BLOCK_Q: gl.constexpr, D: gl.constexpr):
-    """In shared memory."""
+    """Load the queries of a row, or of its shared-prefix group, into shared memory, and return that buffer."""
     LAYOUT: gl.constexpr = gl.BlockedLayout([1, 8], [2, 16], [4, 1], [1, 0])
     q, d = gl.arange(0, BLOCK_Q, gl.SliceLayout(1, LAYOUT))[:, None], gl.arange(0, D, gl.SliceLayout(0, LAYOUT))
     member = _rows_of_queries(row, bundles, q, Q, K)

@@ -1,4 +1,4 @@
-"""`layers.products` for the tokens of a decode step.
+"""The matmuls of `layers.products` as a Hopper kernel, for the few tokens of a decode step.
 
 Legend: M tokens, I inputs, O outputs, Z partial sums.
 """
@@ -26,9 +26,10 @@ def product(
     x_MI: torch.Tensor, weight_OI: torch.Tensor, bias_O: torch.Tensor | None, activation: Activation | None,
     may_split: bool,
 ) -> torch.Tensor:  # fmt: skip
-    """[M, O], or if it `may_split`, perhaps float32 [Z, M, O]; NotImplemented where cuBLAS is as fast.
+    """Return `x_MI @ weight_OI.T + bias_O` after the activation, if any; NotImplemented where cuBLAS is as fast.
 
-    The sizes are the best of those tried on an H200, between the other kernels of a layer.
+    The result is [M, O]. With `may_split`, it may instead be split-K partial sums, float32 [Z, M, O]. The tile sizes
+    are the best of those tried on an H200, between the other kernels of a layer.
     """
     num_halves = 1 + (activation is not None and activation.is_gated)
     (num_tokens, size_in), size_out = x_MI.shape, len(weight_OI) // num_halves
@@ -55,21 +56,24 @@ def product(
 
 
 def _num_parts(num_tokens: int, num_tiles: int, num_sms: int) -> int:
-    """So that nearly every SM has one program, or two."""
+    """Return the number of split-K parts with which nearly every SM gets one program, or two."""
     if num_tokens <= 32 and num_sms / 2 < num_tiles <= num_sms * 2 / 3:
         return 3
     return max(1, min(4, num_sms // num_tiles))
 
 
 def _pieces(num_tokens: int) -> tuple[int, ...]:
-    """One or two powers of two, as blocks have no other sizes, that have room for so many."""
+    """Return one or two block sizes that together hold `num_tokens`. They are powers of two, as blocks must be."""
     whole = max(8, triton.next_power_of_2(num_tokens))
     rest = max(16, triton.next_power_of_2(max(1, num_tokens - whole // 2)))
     return (whole // 2, rest) if rest < whole // 2 else (whole,)
 
 
 def _ring(column_bytes: int, at_once: int) -> tuple[int, int] | None:
-    """Stages, and inputs of each, if so many programs share an SM. Long pieces of a weight's rows are read faster."""
+    """Return the number of ring stages and the inputs per stage, if `at_once` programs share an SM; None if none fit.
+
+    More inputs per stage are preferred, because long pieces of a weight's rows are read faster.
+    """
     for tile_i in (256, 128, 64):
         num_stages = (_KIB_OF_SM // at_once - 2) * 1024 // (column_bytes * tile_i)
         if num_stages >= {1: 4, 2: 2, 3: 3}[at_once]:
@@ -82,7 +86,9 @@ def _product_kernel(
     x, rest_of_x, weight, bias, y, num_tokens, size_out, num_steps, STAGES: gl.constexpr, STAGE_BYTES: gl.constexpr,
     LAG: gl.constexpr, NAME: gl.constexpr, HALVES: gl.constexpr, BEFORE_NORM: gl.constexpr,
 ):  # fmt: skip
-    """There is a sum for each piece of the tokens and each half of a gated weight.
+    """Compute one tile of outputs for all tokens, over one split-K part of the inputs.
+
+    There is an accumulator for each piece of the tokens and each half of a gated weight.
 
     The tensor cores may be LAG steps behind, whose stages cannot be filled meanwhile.
     """
@@ -127,7 +133,7 @@ def _product_kernel(
 
 @gluon.jit
 def _operand(matrix, first_row, STAGES: gl.constexpr):
-    """A ring, and where it is filled from."""
+    """Allocate a ring in shared memory for blocks of a matrix, and return it with the matrix and the first row."""
     shape: gl.constexpr = [STAGES, matrix.block_shape[0], matrix.block_shape[1]]
     return gl.allocate_shared_memory(matrix.dtype, shape, matrix.layout), matrix, first_row
 
@@ -142,7 +148,7 @@ def _fetch(operands, ready, first, step, is_wanted):
 
 @gluon.jit
 def _wait_for_sums(sums, LAG: gl.constexpr):
-    """Until all warps have ended all steps but the last LAG."""
+    """Wait until all warps have finished the matmuls of all steps but the last LAG, and return the accumulators."""
     ended = warpgroup_mma_wait(LAG * len(sums), sums)
     barrier()
     return (ended,) if len(sums) == 1 else ended
@@ -150,7 +156,10 @@ def _wait_for_sums(sums, LAG: gl.constexpr):
 
 @gluon.jit
 def _store(y, tile, m, o, num_tokens, size_out):
-    """Many tokens repay a pass through shared memory, after which a thread has 16 bytes in a row."""
+    """Store a tile [outputs, tokens] in `y`, beginning at token `m` and output `o`.
+
+    With many tokens, a pass through shared memory pays off: each thread then writes 16 contiguous bytes.
+    """
     WIDE: gl.constexpr = gl.BlockedLayout([128 // tile.dtype.primitive_bitwidth, 1], [8, 4], [1, 4], [0, 1])
     LAYOUT: gl.constexpr = WIDE if tile.shape[1] > 16 else tile.type.layout
     o += gl.arange(0, tile.shape[0], gl.SliceLayout(1, LAYOUT))[:, None]

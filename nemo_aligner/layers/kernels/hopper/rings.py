@@ -14,7 +14,10 @@ from nemo_aligner.compat.torch.gluon import barrier
 
 
 def in_blocks(x: torch.Tensor, *shape: int) -> TensorDescriptor:
-    """For numbers of 16 bits, a multiple of 64 in a block's row."""
+    """Return a TMA descriptor that reads `x` in blocks of this shape.
+
+    The elements must have 16 bits, and a block's row must have a multiple of 64 of them.
+    """
     return TensorDescriptor.from_tensor(x, list(shape), gl.NVMMASharedLayout(128, 16, len(shape)))
 
 
@@ -29,7 +32,7 @@ def stage_barriers(STAGES: gl.constexpr):
 
 @gluon.jit
 def filled_stage(ready, step):
-    """Waits for it."""
+    """Wait until the ring stage of a loop step is filled, and return the stage's index."""
     stage = step % ready.shape[0]
     mbarrier.wait(ready.index(stage), step // ready.shape[0] % 2)
     return stage
@@ -44,6 +47,9 @@ def publish():
 
 @gluon.jit
 def accumulator(ROWS: gl.constexpr, COLUMNS: gl.constexpr):
-    """Zeros. Four warps take 64 rows at a time, but as few as 8 columns: so tokens and queries are the columns."""
+    """Return a float32 tile of zeros in the tensor cores' layout.
+
+    Four warps take 64 rows at a time, but as few as 8 columns, so tokens and queries are the columns.
+    """
     layout: gl.constexpr = gl.NVMMADistributedLayout([3, 0], [gl.num_warps(), 1], [16, COLUMNS, 16])
     return gl.zeros([ROWS, COLUMNS], gl.float32, layout)
