@@ -1,4 +1,4 @@
-"""How far each response is from the reference policy, for the ranking of RAFT (arXiv:2304.06767, section 3.3)."""
+"""Measures each response's KL from the reference policy, for RAFT's ranking (arXiv:2304.06767, section 3.3)."""
 
 import math
 from collections.abc import Sequence
@@ -9,11 +9,14 @@ from nemo_aligner.rollout import Rollout
 
 
 def set_log_ratios(model: Any, rollouts: Sequence[Rollout], is_trained: bool) -> None:
-    """Set `log_ratio` of rollouts that the model has sampled with its current weights. Collective over the job.
+    """Set each rollout's `log_ratio`: its log-probability under the policy minus that under the reference policy.
+
+    The model must have sampled the rollouts with its current weights. Collective over the job.
 
     Args:
         model: a policy with `response_logprobs` and `reference_logprobs`.
-        is_trained: False if the weights are still the reference's. Rounding errors would then decide ties.
+        is_trained: False if the weights are still the reference's. All ratios are then set to 0, so that rounding
+            errors do not decide ties.
     """
     if not is_trained:
         for rollout in rollouts:

@@ -1,4 +1,4 @@
-"""Where a run stands in its steps, prompts and time, and what is due there."""
+"""Tracks a run's progress in steps, prompts and time, and decides when to validate, save and stop."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -25,7 +25,9 @@ from nemo_aligner.words import step_name
 
 
 class Position:
-    """The base of `RSTrainer`, as scripts read and set all of this on the trainer itself.
+    """A run's progress counters and step limit.
+
+    It is the base class of `RSTrainer`, because scripts read and set these attributes on the trainer itself.
 
     Attributes:
         step: RS steps done.
@@ -54,7 +56,10 @@ class Position:
 
     @property
     def is_at_start_of_epoch(self) -> bool:
-        """By the steps and by the prompts, which differ once an override has drawn further prompts."""
+        """Whether both the step count and the count of consumed prompts are at an epoch boundary.
+
+        The two counts differ once an override has drawn further prompts.
+        """
         positions = self.step + self._num_steps_before, self.consumed_samples // self.num_prompts_per_step
         return not any(position % self.num_steps_per_epoch for position in positions)
 
@@ -87,7 +92,10 @@ class Position:
             self.max_steps = min(self.max_steps, self.num_sft_steps + limit)
 
     def _fit_time_budget(self, num_steps: int, seconds: float) -> None:
-        """Limit `max_steps` to those that fit in `max_minutes`, at the pace of `num_steps` in `seconds`. Collective."""
+        """Lower `max_steps` to the last step that fits in `max_minutes`, if that limit is set.
+
+        The pace is estimated from `num_steps` having taken `seconds`. Collective over the job.
+        """
         if self.loop_settings.max_minutes is None:
             return
         seconds_left = 60 * self.loop_settings.max_minutes - self.run_timer.get_time_elapsed()
@@ -113,7 +121,10 @@ class Position:
         return interval > 0 and (self.step // interval + 1) * interval < self.max_steps
 
     def what_is_due(self) -> tuple[bool, bool, bool]:
-        """After a step: whether to validate, whether to save, and whether training is over."""
+        """Return whether to validate, whether to save, and whether training is over, after the step just done.
+
+        Also updates `is_time_up`.
+        """
         self.is_time_up = self.run_timer.is_finished() or self._is_warm_up_cut_short
         validates, saves, is_train_end = check_progress(
             self.step,
@@ -129,14 +140,14 @@ class Position:
         return validates, saves or is_train_end or self.is_time_up, is_train_end  # a run always leaves its model
 
     def step_in_words(self) -> str:
-        """The last step that is done, as the label of a line."""
+        """Return a padded label for the last completed step, such as "step 2/8", with which a log line begins."""
         return step_name(self.step, self.num_sft_steps, self.max_steps).ljust(10)
 
     def state_dict(self) -> dict[str, int]:
         return {name: getattr(self, name) for name in COUNTERS}
 
     def load_state_dict(self, state_dict: dict) -> None:
-        """Continue from saved counters, which must be the same on all ranks.
+        """Restore the counters and the data loader's position from a checkpoint. All ranks must pass the same counters.
 
         With the `settings` of the run that saved them, the position in the prompts is exact, even if that run took
         another number of prompts a step.

@@ -13,10 +13,12 @@ _Batch = list[dict] | dict  # a dataset's items, or these collated
 
 
 class PromptStream:
-    """An iterator over the rest of a loader's epoch, and then later ones: an override may take further prompts.
+    """An iterator over a data loader's micro-batches that starts the next epoch when the current one ends.
+
+    It continues past the epoch because an override may draw further prompts.
 
     Attributes:
-        num_drawn: micro-batches so far.
+        num_drawn: the number of micro-batches returned so far.
     """
 
     def __init__(self, dataloader: Iterable[_Batch]):
@@ -34,16 +36,18 @@ class PromptStream:
         return batch
 
     def end_epoch(self) -> None:
-        """Drop what is left of it, which fills no step."""
+        """Drop the rest of the current epoch, which is too short to fill a step."""
         self._epoch = iter(())
 
 
 def read_prompts(dataloader_iter: Iterator[_Batch], num_microbatches: int, dataset: object) -> list[list[Prompt]]:
-    """The prompts of the next `num_microbatches`, or of as many as are left, with their lines of the prompt file.
+    """Return the prompts of the next `num_microbatches` micro-batches, or of as many as are left, one list for each.
+
+    A prompt carries its record from the prompt file, if the dataset provides records.
 
     Raises:
         PromptError: on every rank of the job, if one of them could not read its prompts.
-        ValueError: if none are left.
+        ValueError: if no micro-batch is left.
     """
 
     # for datasets that do not number their prompts; replicas must not share their random streams

@@ -1,4 +1,4 @@
-"""How a run ends early without losing work: after a signal, an error or its time limit."""
+"""Ends a run early without losing work: after a signal, an error or its time limit."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -20,12 +20,14 @@ from nemo_aligner.tensors import gc_frozen
 
 
 class Recovery:
-    """Signals, background saves and the journals of interrupted steps. A `callback` is the checkpoint callback.
+    """Handles a run's signals, background saves and the journals of interrupted steps.
+
+    In all methods, `callback` is the checkpoint callback.
 
     Args:
         model, rm, num_rollouts: the policy, the reward and the samples per prompt (None with adaptive sampling).
             Saved rollouts are reused only if these are the same.
-        folder: of the journals; None writes none.
+        folder: where the journals are written; with None, no journal is written.
 
     Attributes:
         unscored: the journals.
@@ -40,13 +42,17 @@ class Recovery:
         )  # fmt: skip
 
     def note_saved(self, step: int, callback: Any, is_train_end: bool) -> None:
-        """Record that `step` has been saved."""
+        """Record `step` as the last saved step, if the callback keeps the last checkpoint or training has ended."""
         if _keeps_last_checkpoint(callback) or is_train_end:
             self._saved_step = step
 
     @contextlib.contextmanager
     def supervising(self, position: Position, callback: Any) -> Iterator[None]:
-        """Context manager for all steps, in which signals are deferred and checkpoints written in the background."""
+        """Defer signals and write checkpoints in the background while the block runs all steps.
+
+        On entry, the journals of steps after the current one are dropped, and existing objects are exempted from
+        garbage collection.
+        """
         self._saved_step = position.step
         self.unscored.drop_later(position.step)
         with (
@@ -60,7 +66,10 @@ class Recovery:
     def saving_on_early_end(
         self, position: Position, callback: Any, save: Callable[..., None], finish_inference: Callable[[], None]
     ) -> Iterator[None]:
-        """Context manager that calls `save` if the run ends before its last step, and says where the model is."""
+        """Call `save` if the block ends the run early with unsaved steps, and print why and where the model is.
+
+        After an `OutOfMemory` other than `OutOfMemoryOnAllRanks`, nothing is saved; the error says where the model is.
+        """
 
         def end_early(reason: str, has_saved_rollouts: bool = False) -> None:
             advance_save(callback, wait=True)
@@ -94,7 +103,7 @@ class Recovery:
 
     @contextlib.contextmanager
     def keeping_rollouts(self, position: Position, state: StepState) -> Iterator[None]:
-        """Context manager for a step. If it runs out of memory, its rollouts are saved for the next start."""
+        """Save the step's rollouts for the next start if the block runs out of memory, and re-raise the error."""
         num_updates = position.rs_optimization_step
         try:
             with explaining_out_of_memory("training"):
@@ -120,7 +129,7 @@ def _keeps_last_checkpoint(callback: Any) -> bool:
 
 
 def _made_with(model: Any, rm: Any, num_rollouts: int | None) -> dict[str, object]:
-    """What saved rollouts and their rewards depend on."""
+    """Return the settings that must be unchanged for saved rollouts and their rewards to be reused."""
     return {
         "sampling_params": model.sampling_params,
         "length_params": model.length_params,

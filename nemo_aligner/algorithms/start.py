@@ -1,4 +1,4 @@
-"""One start of a run: what happens before its first step, whether the run is new or resumed, and around all steps."""
+"""Begins or resumes a run: the work before its first step, and the signal and error handling around all steps."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -17,10 +17,11 @@ from nemo_aligner.monitoring.monitor import Monitor
 
 @dataclass(frozen=True)
 class Start:
-    """
+    """One start of a new or resumed run, which does the setup of the trainer's `fit`.
+
     Attributes:
         callback: the checkpoint callback.
-        save: the trainer's method.
+        save: the trainer's method that saves a checkpoint.
     """
 
     position: Position
@@ -33,7 +34,7 @@ class Start:
 
     @contextlib.contextmanager
     def supervised(self) -> Iterator[None]:
-        """Context manager for all steps: it handles signals and errors, and saves before an early end."""
+        """Start the run's timer, handle signals and errors within the block, and save before an early end."""
         position = self.position
         position.is_time_up = False
         with (
@@ -70,10 +71,13 @@ class Start:
             )
 
     def max_tokens_left(self, num_per_prompt: int, num_per_validation: int) -> int:
-        """Tokens that a replica samples in the rest of the run, with one turn per response, if all are truncated.
+        """Return how many tokens a replica samples in the rest of the run if every response reaches the length limit.
+
+        A response is assumed to have one turn.
 
         Args:
-            num_per_prompt, num_per_validation: responses that the model samples, the second over all replicas.
+            num_per_prompt: the number of responses that are sampled for each training prompt.
+            num_per_validation: the number of responses that are sampled in one validation, over all replicas.
         """
         position = self.position
         num_steps = position.max_steps - max(position.step, position.num_sft_steps)

@@ -30,7 +30,7 @@ class Shortcuts:
 
 
 class Unlogged(NamedTuple):
-    """Rollouts that are not yet in the rollout log, and their place there."""
+    """Rollouts that are not yet in the rollout log, with the split and step under which they will be logged."""
 
     split: str
     step: int
@@ -44,8 +44,8 @@ class StepState:
     Attributes:
         shortcuts: None outside a step of `fit`, where a script calls the trainer's methods itself.
         num_samplings: the calls of `generate` within `fit`; each has its own random numbers.
-        first_rollouts: those of the first call, which are saved for the next start if training runs out of memory.
-        unlogged: those of the latest call, which are logged even if the step fails.
+        first_rollouts: the first call's rollouts, which are saved for the next start if training runs out of memory.
+        unlogged: the latest call's rollouts, which are logged even if the step fails.
         skipped: the indices of the prompts that `selection.skip_unsolved` leaves out, by their latest sampling.
         samples: each sampling's rollouts and selection, until the step is logged.
         rows: the rollouts of which `generate_rs_data` has made padded tensors.
@@ -67,13 +67,13 @@ class StepState:
         return self.shortcuts is not None
 
     def take_samples(self) -> list[SampledStep]:
-        """The samples, for the caller to log."""
+        """Return the step's samples for the caller to log, and clear `samples` and `unlogged`."""
         samples, self.samples, self.unlogged = self.samples, [], None
         return samples
 
     @contextlib.contextmanager
     def logging_on_error(self, log: RolloutLog) -> Iterator[None]:
-        """Context manager that writes the `unlogged` rollouts if an exception leaves it."""
+        """Write the `unlogged` rollouts to `log` if the block raises, then discard the step's samples and re-raise."""
         try:
             yield
         except BaseException:

@@ -40,7 +40,10 @@ class Validator:
     @timed("validation_time")
     @timed("validation")
     def run(self, run_validation: Callable[[], dict | None]) -> None:
-        """Validate within `fit`. The metrics are logged only after an override has had the chance to change them."""
+        """Call `run_validation` from within `fit`, log the metrics that it returns, and check for early stopping.
+
+        The metrics are logged only after the call, so that an override can change them.
+        """
         self._logs_later = True
         try:
             self._log(run_validation())
@@ -48,13 +51,16 @@ class Validator:
             self._logs_later = False
 
     def begin(self) -> None:
-        """At the start of `run_validation`."""
+        """Show that a validation has begun. Within `fit`, first log an earlier validation that is still unlogged.
+
+        Called at the start of `run_validation`.
+        """
         if self.monitor.has_unlogged_validation and self._logs_later:  # an override validates again
             self._log(None)
         self.monitor.progress.begin("validation")
 
     def read(self, dataloader_iter: Iterator, num_microbatches: int, dataset: Any) -> list[list[Prompt]]:
-        """This replica's validation prompts. Raises PromptError if one cannot be read."""
+        """Return this replica's validation prompts, by micro-batch. Raise PromptError if one cannot be read."""
         try:
             batches = read_prompts(dataloader_iter, num_microbatches, dataset)
         except PromptError:  # the step counts as done: the next start has to know that its validation is missing
@@ -65,7 +71,10 @@ class Validator:
         return batches
 
     def sample(self, batches: list[list[Prompt]], num_rollouts: int, acceptance: Acceptance | None) -> Measurement:
-        """Sample and score `num_rollouts` responses per prompt, with the sampling parameters of validation."""
+        """Sample and score `num_rollouts` responses per prompt; record their measurement in the monitor and return it.
+
+        The sampling parameters of validation are used.
+        """
         step, model = self.position.step, self.model
         store = StepStore(self.monitor.rollout_log, self.unscored, "val", step)
         with model.sampling_by(model.val_sampling_params):
@@ -76,14 +85,20 @@ class Validator:
         return measurement
 
     def finish(self, metrics: dict) -> dict:
-        """At the end of `run_validation`: the metrics with the drift. Outside `fit`, they are logged at once."""
+        """Return the validation metrics with the drift from the starting model added. Outside `fit`, also log them.
+
+        Called at the end of `run_validation`.
+        """
         metrics = self.monitor.complete_validation(metrics)
         if not self._logs_later:
             self._log(metrics)
         return metrics
 
     def stop_if_good(self) -> bool:
-        """Early stopping, never before the first step of rejection sampling. Returns whether the run ends here."""
+        """End the run at this step if an early stopping criterion is met, and return whether it ends.
+
+        A run never stops before its first step of rejection sampling.
+        """
         position = self.position
         may_stop = position.num_sft_steps < position.step < position.max_steps
         reason = self.monitor.held_out.reason_to_stop() if may_stop else None

@@ -12,7 +12,7 @@ from nemo_aligner.sampling.selection import Selection
 
 
 def responses_to_validate(prompts: Sequence[Prompt], given: GivenRollouts, selection: Selection) -> list[Rollout]:
-    """Those responses of the prompts that training would imitate, if they were in the training set."""
+    """Return the prompts' given responses that selection would train on, as rollouts of weight 1."""
     counted = [prompt for prompt in prompts if not prompt.is_padding]
     rollouts = [given.rollout(prompt, number) for prompt in counted for number in range(len(prompt.record["rollouts"]))]
     return [replace(each, weight=1.0) for each in selection.choose(rollouts, step=0) if each.is_fit and each.weight > 0]
@@ -21,11 +21,14 @@ def responses_to_validate(prompts: Sequence[Prompt], given: GivenRollouts, selec
 def mean_loss(
     own: Sequence[Rollout], loss: Callable[[list[Rollout]], float], batch_size: int, say: Callable[[str], None]
 ) -> float:
-    """Nats per trained token over the rollouts of all replicas; NaN without any. Collective over the job.
+    """Return the mean loss over the rollouts of all replicas, in nats per trained token; NaN if there is no rollout.
+
+    Collective over the job.
 
     Args:
-        loss: the mean of up to `batch_size` rollouts that all ranks have.
-        say: is told the progress.
+        own: this replica's rollouts.
+        loss: returns the mean loss of up to `batch_size` rollouts, which are the same on all ranks.
+        say: is called with a progress message before each batch.
     """
     rollouts, total = gather_rollouts(own), 0.0
     if not rollouts:
