@@ -1,4 +1,4 @@
-"""Recognizes an out-of-memory error, retries with less, and ends a run for which that is not enough."""
+"""Recognizes out-of-memory errors, retries with smaller batches, and ends the run if that does not help."""
 
 import contextlib
 import gc
@@ -30,7 +30,7 @@ _ADVICE = {
 
 
 class OutOfMemory(CommandFailed, torch.OutOfMemoryError):
-    """This rank cannot go on; one line with the setting to change.
+    """This rank has run out of memory and cannot continue. The message is one line with the setting to change.
 
     No checkpoint can be written: other ranks may be waiting in a collective, or an update is partly applied.
     """
@@ -46,13 +46,20 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def message_for(activity: str) -> str:
-    """`activity`: "sampling", "training" or "the optimizer step"."""
+    """Return the out-of-memory message for `activity`, with the settings to change.
+
+    `activity` is "sampling", "training" or "the optimizer step".
+    """
     return f"out of memory in {activity}; {_ADVICE[activity]}"
 
 
 @contextlib.contextmanager
 def explaining_out_of_memory(activity: str, changes_weights: bool = False) -> Iterator[None]:
-    """Context manager that turns an out-of-memory error into `OutOfMemory`; see `message_for`."""
+    """Re-raise an out-of-memory error in the block as `OutOfMemory`, with advice on the settings for `activity`.
+
+    `activity` is "sampling", "training" or "the optimizer step". If the block `changes_weights`, the error is never
+    `OutOfMemoryOnAllRanks`, so that no checkpoint of a partial update is written.
+    """
     try:
         yield
     except RuntimeError as error:
@@ -64,12 +71,12 @@ def explaining_out_of_memory(activity: str, changes_weights: bool = False) -> It
 
 
 def out_of_memory_error(message: str) -> OutOfMemory:
-    """The error for this rank to raise on its own."""
+    """Return the error for a rank that ran out of memory: `OutOfMemory`, or `OutOfMemoryOnAllRanks` in a 1-rank job."""
     return OutOfMemory(message) if world_size() > 1 else OutOfMemoryOnAllRanks(message)
 
 
 class Backoff:
-    """Counts how often the work that is done at a time has been halved. It is never doubled again.
+    """Retries work that runs out of memory, and counts how often its batch size has been halved. It never grows back.
 
     Args:
         warning: logged when the first attempt has failed.
@@ -80,7 +87,7 @@ class Backoff:
         self.num_halvings, self._warning, self._free = 0, warning, free
 
     def reduced(self, number: int, least: int = 1) -> int:
-        """`number`, halved as often as needed so far, but not to less than `least`."""
+        """Return `number`, halved once for each halving so far, but not to less than `least`."""
         return max(min(number, least), number >> self.num_halvings)
 
     def retry(
@@ -89,7 +96,9 @@ class Backoff:
         can_halve: Callable[[], bool] = lambda: False,
         undo: Callable[[], object] = lambda: None,
     ) -> T:
-        """The value of `attempt`, which is repeated while it runs out of memory. It must not start collectives.
+        """Call `attempt` and return its result; after each out-of-memory error, free memory, halve, and call it again.
+
+        `attempt` must not start collectives.
 
         Args:
             can_halve: whether the failed attempt could have been smaller. If not, it is repeated once, after freeing.
@@ -111,7 +120,7 @@ class Backoff:
             has_freed = True
 
     def halve(self, undo: Callable[[], object]) -> None:
-        """After an out-of-memory error; see `retry`."""
+        """Count one more halving after an out-of-memory error, call `undo`, and free memory. Warn the first time."""
         if self.num_halvings == 0:
             place = f" (rank {torch.distributed.get_rank()})" if world_size() > 1 else ""
             warn_from_any_rank(self._warning + place)

@@ -11,7 +11,11 @@ from nemo_aligner.rollout import Prompt, Rollout
 
 
 def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
-    """Those of all replicas: the first of each, then the second, and so on. Collective over the data-parallel group."""
+    """Return the rollouts of all replicas, interleaved: the first of each replica, then the second, and so on.
+
+    With several replicas, the result holds copies with only the fields that the loss needs. Collective over the
+    data-parallel group.
+    """
     if parallel_state.get_data_parallel_group().size() == 1:
         return list(rollouts)
     own = [
