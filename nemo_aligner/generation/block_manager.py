@@ -1,10 +1,12 @@
-"""Which pages of the KV cache are free, and how many sequences and prompts use each of the others."""
+"""Tracks which pages of the KV cache are free, and how many sequences and prompts use each of the others."""
 
 import bisect
 from collections.abc import Iterable
 
 
 class BlockManager:
+    """A reference-counting allocator for the pages of the KV cache."""
+
     def __init__(self, num_pages: int):
         # Negated and ascending: the lowest pages, which are taken and freed most often, are at the cheap end.
         self._free, self._num_users = list(range(1 - num_pages, 1)), [0] * num_pages
@@ -17,7 +19,10 @@ class BlockManager:
         return self._num_users[page] > 1
 
     def allocate(self, number: int, highest: bool = False) -> list[int]:
-        """The lowest or highest free pages, ascending; none if `number` is 0 or less."""
+        """Allocate the `number` lowest (or `highest`) free pages and return them in ascending order.
+
+        The list is empty if `number` is 0 or less.
+        """
         if number <= 0:
             return []
         place = slice(number) if highest else slice(-number, None)
@@ -32,7 +37,10 @@ class BlockManager:
                 self._num_users[page] += 1
 
     def free(self, pages: Iterable[int | None]) -> None:
-        """None stands for a page that was freed before."""
+        """Drop one reference to each page, and free the pages that have none left.
+
+        None stands for a page that was freed before, and is skipped.
+        """
         for page in pages:
             if page is not None:
                 self._num_users[page] -= 1

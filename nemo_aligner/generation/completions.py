@@ -22,9 +22,10 @@ _PREFILL_TOKENS = 32  # before a turn; enough for any reasoning block that a gen
 
 
 class Detokenizer:
-    """
+    """Decodes the tokens of rollouts and parses them into completions: reasoning, answer and tool calls.
+
     Args:
-        tokenizer: the policy's, in NeMo's wrapper.
+        tokenizer: the policy's tokenizer, in NeMo's wrapper.
         end_strings: the stop strings with which the rollouts were sampled.
     """
 
@@ -40,13 +41,13 @@ class Detokenizer:
         self._special_ids = {*getattr(getattr(tokenizer, "tokenizer", None), "all_special_ids", ()), *self._tag_ids}
 
     def attach(self, rollout: Rollout) -> Completion:
-        """The rollout's completion, which is parsed and stored in it unless it has one."""
+        """Return the rollout's completion; if it has none yet, parse one and store it in the rollout."""
         if rollout.completion is None:
             rollout.completion = self.parse(rollout)
         return rollout.completion
 
     def parse(self, rollout: Rollout) -> Completion:
-        """Of an episode, the answer is its last turn."""
+        """Decode the rollout's tokens and return a new `Completion`. The answer of an episode is its last turn."""
         record, before, tokens = rollout.prompt.record, rollout.before.tolist(), rollout.response.tolist()
         prompt = prompt_text(record, before, self._tokenizer)
         start = rollout.turns[-1][0] if rollout.turns else 0
@@ -87,7 +88,10 @@ class Detokenizer:
         return replace(completion, parsed_response=message if calls else None, call_parsing="parsed")
 
     def _decode(self, before: list[int], ids: list[int], is_end: bool) -> tuple[str, str, str]:
-        """A turn with its reasoning tags, the same with all special tokens, and the stop string that both lack."""
+        """Decode the turn `ids`, and return two texts without the stop string, and the stop string ("" if none).
+
+        The first text keeps only the special tokens that mark reasoning and tool calls; the second keeps all.
+        """
         tokenizer, stop_string = self._tokenizer, ""
         ending = end_strings_of(self._end_strings, tokenizer).ending(before + ids) if is_end else ""
         if ending:
@@ -102,7 +106,10 @@ class Detokenizer:
         return text, self._with_tokens(plain, kept, self._special_ids), stop_string
 
     def _from_harmony(self, ids: list[int], stop_string: str) -> str | None:
-        """A turn of gpt-oss with its reasoning as a <think> block; None if it has no channels or a malformed call."""
+        """Return the text of a gpt-oss turn, with its reasoning as a <think> block.
+
+        Return None if the template is not harmony, or if the turn has no channels or a malformed call.
+        """
         if self._template is not None and self._template.is_harmony:
             text = self._tokenizer.tokenizer.decode(ids, skip_special_tokens=False).removesuffix(stop_string)
             with contextlib.suppress(ValueError):
@@ -110,7 +117,10 @@ class Detokenizer:
         return None
 
     def _with_tokens(self, text: str, ids: list[int], special_ids: Collection[int]) -> str:
-        """`text`, that of `ids` or its beginning, with these special tokens at their places."""
+        """Return `text` with the special tokens in `special_ids` inserted where they occur in `ids`.
+
+        `text` is the decoded text of `ids`, or the beginning of that text.
+        """
         parts, start = [], 0
         for index, token in enumerate(ids if special_ids else ()):
             if token in special_ids:
@@ -123,6 +133,6 @@ class Detokenizer:
 
 
 def prompt_text(record: dict, ids: list[int], tokenizer: Any) -> str:
-    """The prompt as in its file, including special tokens; if `record` has no text, its decoded ids."""
+    """Return the prompt's text from its record, including special tokens, or decode `ids` if the record has no text."""
     text = record.get("text")
     return text if isinstance(text, str) else tokenizer.ids_to_text(ids)

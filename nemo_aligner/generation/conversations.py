@@ -34,7 +34,7 @@ _WAIT_S = 0.05  # for a result, while there is nothing to decode
 
 
 class ConversationStream(RolloutStream):
-    """Episodes from the engine. Only the replica's source rank talks to the environments.
+    """Samples multi-turn episodes with the engine. Only the replica's source rank talks to the environments.
 
     With `environments.keep_alive`, a finished episode keeps its environment until its rollout has a reward. The caller
     must therefore score the rollouts that have ended whenever the stream `is_waiting`.
@@ -42,7 +42,8 @@ class ConversationStream(RolloutStream):
     Args:
         needs: how many episodes each prompt gets.
         longest: maximum tokens of an episode, including its prompt.
-        random_numbers: for a turn of a prompt's rollout, float64 [maximum number of new tokens].
+        random_numbers: returns the random numbers for a prompt, a rollout number and a turn, float64 [maximum number
+            of new tokens].
         explaining: context manager that explains the engine's errors.
     """
 
@@ -141,10 +142,10 @@ class ConversationStream(RolloutStream):
     def _is_needed(self, episode: ActiveEpisode) -> bool:
         return self._needs[episode.prompt].includes(episode.number)
 
-    # With the environments
+    # Calls to the environments
 
     def _begin_episodes(self) -> None:
-        """As many as there are environments for, starting with the prompts that wait for the fewest rewards."""
+        """Begin an episode in each free environment, starting with the prompts that wait for the fewest rewards."""
         while self._has_free_environment and self._may_begin:
             need = min((need for need in self._needs.values() if need.rows), key=lambda need: need.num_undecided)
             episode: Any = need.rows.popleft()  # an `ActiveEpisode`
@@ -197,7 +198,7 @@ class ConversationStream(RolloutStream):
         else:
             self._joining.append(self._row(episode, tokens[:]))
 
-    # With the engine
+    # Calls to the engine
 
     def _join(self) -> None:
         """Add new sequences to the engine, those of one prompt together, so that they can share its prefill."""
@@ -212,7 +213,7 @@ class ConversationStream(RolloutStream):
             self._engine.add(now)
 
     def _row(self, episode: ActiveEpisode, tokens: list[int]) -> Sequence:
-        """The sequence for the next turn."""
+        """Return a new engine sequence for the episode's next turn, with `tokens` as its prompt."""
         turn = len(episode.state.history.turns)
         return Sequence(
             tokens,
@@ -224,7 +225,7 @@ class ConversationStream(RolloutStream):
         )
 
     def _room(self, episode: ActiveEpisode) -> int:
-        """How many more tokens the episode may have."""
+        """Return how many more tokens the episode may have before it reaches a length limit."""
         most, history = self._environments.max_tokens, episode.state.history
         end = self._longest if most is None else min(self._longest, history.prompt_length + most)
         return end - len(history.tokens)
@@ -262,7 +263,11 @@ class ConversationStream(RolloutStream):
             self._engine.resume(episode.row, tokens, functools.partial(self._row, episode), replaces_end)
 
     def _continuation(self, episode: ActiveEpisode, messages: list[dict]) -> tuple[list[int], bool] | None:
-        """The result of `ToolChat.continuation`; None, with a warning, if there can be no next turn."""
+        """Return the tokens that lead to the next turn, and whether the first of them replaces the sampled end token.
+
+        The tokens render the environment's `messages`. Warn and return None if the chat template rejects the messages,
+        or if they leave no room for another turn.
+        """
         assert episode.chat is not None and episode.row is not None
         try:
             tokens, replaces_end = episode.chat.continuation(episode.row.generated, messages)
@@ -277,10 +282,10 @@ class ConversationStream(RolloutStream):
             return None
         return tokens, replaces_end
 
-    # The end
+    # Ending an episode
 
     def _leave(self, episode: ActiveEpisode, is_end: bool) -> None:
-        """Stop sampling, and fetch the environment's final state if the episode will be scored."""
+        """Stop sampling the episode, and fetch the environment's final state if the episode will be scored."""
         episode.state.end(is_end)
         self._release_cache(episode)
         if self._is_needed(episode):

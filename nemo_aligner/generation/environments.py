@@ -77,11 +77,11 @@ class Environments(Protocol):
         """Drop every episode."""
 
     def answers(self, timeout_s: float) -> list[tuple[int, Any]]:
-        """Episodes with their results; waits up to `timeout_s` for the first one."""
+        """Return the results that are ready, as (episode, result) pairs. Wait up to `timeout_s` for the first one."""
 
 
 def opening_messages(record: Mapping, observation: str | None) -> list[dict]:
-    """The prompt's chat, with the observation appended to its last message.
+    """Return the prompt's messages, with the observation appended to the last message.
 
     Raises:
         ConfigError: if the prompt is raw text, or if neither it nor the observation states a task.

@@ -25,7 +25,7 @@ class Turn:
 
     @classmethod
     def of(cls, message: dict, text: str, calls: Sequence[Call], tool_names: Collection[str]) -> "Turn":
-        """A well-formed turn; a call of an unknown tool gets an error as its result."""
+        """Return a well-formed turn, in which each call of an unknown tool has an error message as its result."""
         known = ", ".join(sorted(tool_names)) or "text"
         unknown = (call for call in calls if call.name not in tool_names)
         return cls(
@@ -37,19 +37,19 @@ class Turn:
         return [call for call in self.calls if call.id not in self.errors]
 
     def results(self, texts: Sequence[str]) -> list[dict]:
-        """A tool message for each call, given the results of the `runnable_calls`."""
+        """Return a tool message for each call: its error, or its entry of `texts`, the results of `runnable_calls`."""
         by_id = {call.id: text for call, text in zip(self.runnable_calls, texts, strict=True)} | dict(self.errors)
         return [tool_message(call, by_id[call.id]) for call in self.calls]
 
 
 @dataclass(frozen=True)
 class History:
-    """What has happened so far. Immutable, so that an episode can return to an earlier point.
+    """The messages and tokens of an episode so far. Immutable, so that an episode can return to an earlier point.
 
     Attributes:
-        tokens: all of them, if the model is local; the first `prompt_length` are the prompt.
+        tokens: all tokens of the episode, if the model is local; the first `prompt_length` are the prompt.
         turns: start and end of each assistant turn, counted from the end of the prompt.
-        logprob: of the sampled tokens.
+        logprob: the total log-probability of the sampled tokens.
     """
 
     messages: Sequence[dict] = ()
@@ -71,7 +71,7 @@ class History:
         )
 
     def without_last_token(self, logprob: float) -> "History":
-        """Without the end token of the last turn, which has this log-probability."""
+        """Return a copy of the history without the last turn's end token, whose log-probability is `logprob`."""
         *earlier, (start, end) = self.turns
         turns = [*earlier, (start, end - 1)]
         return replace(self, tokens=self.tokens[:-1], turns=turns, logprob=self.logprob - logprob)
@@ -82,7 +82,7 @@ class History:
 
 @dataclass(frozen=True)
 class Query:
-    """A method of `Environments`, `call` or `reply`, with its argument."""
+    """A request to the environment: the name of a method of `Environments`, `call` or `reply`, and its argument."""
 
     method: str
     argument: Sequence[Call] | str
@@ -90,7 +90,10 @@ class Query:
 
 @dataclass
 class EpisodeState:
-    """Its driver alternates between `add_turn`, `add_outcome` and `resume`, until one returns None or it calls `end`.
+    """The state machine of one episode, which decides when to query the environment and when the episode ends.
+
+    The caller calls `add_turn`, `add_outcome` and `resume` in turn, until one of the first two returns None or the
+    caller calls `end`.
 
     Attributes:
         is_end: the episode has finished within its limits.
@@ -106,7 +109,10 @@ class EpisodeState:
     def add_turn(
         self, turn: Turn, is_finished: bool, tokens: Sequence[int] = (), logprob: float = 0.0
     ) -> Query | Outcome | None:
-        """Returns what to ask the environment, or the outcome if nothing can be run; None if the episode is over."""
+        """Record an assistant turn, and return the query for the environment; None if the episode is over.
+
+        If none of the turn's tool calls can be run, return the `Outcome` to pass to `add_outcome` instead.
+        """
         self._turn, self.history = turn, self.history.with_turn(turn, tokens, logprob)
         if not (is_finished and (turn.calls or self.opening.replies)):
             self.end(is_finished)
@@ -121,7 +127,10 @@ class EpisodeState:
         return None
 
     def add_outcome(self, outcome: Outcome) -> list[dict] | None:
-        """Returns the messages that the model has to read before its next turn; None if the episode is over."""
+        """Return the environment's outcome as messages for the model to read before its next turn.
+
+        If the episode is over, append the messages to the history, end the episode, and return None.
+        """
         replies = [{"role": "user", "content": text} for text in outcome.texts]
         messages = self._turn.results(outcome.texts) if self._turn.calls else replies
         if_last = self.history.with_messages(messages)  # no tokens: the model never reads a final response
@@ -133,11 +142,15 @@ class EpisodeState:
         return None
 
     def resume(self, messages: Sequence[dict], tokens: Sequence[int] = ()) -> None:
-        """The model reads the messages from `add_outcome`."""
+        """Append the messages that `add_outcome` returned, and their tokens, to the history before the next turn."""
         self.history = self.history.with_messages(messages, tokens)
 
     def end(self, is_end: bool) -> None:
-        """If a limit ends the episode after its game was over, it is cut back to that point and counts as finished."""
+        """End the episode, and record whether it finished within its limits (`is_end`).
+
+        If a limit ends the episode after the environment has set `done`, the history is cut back to that point and the
+        episode counts as finished.
+        """
         if not is_end and self._history_when_done is not None:
             self.history, is_end = self._history_when_done, True
         self.is_end = is_end

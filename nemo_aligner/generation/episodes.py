@@ -16,13 +16,14 @@ from nemo_aligner.rollout import Episode, Prompt, Rollout
 
 @dataclass(eq=False)
 class ActiveEpisode:
-    """
+    """An episode that is being sampled, with its links to the engine and to its environment.
+
     Attributes:
-        number: among the rollouts of its prompt.
+        number: its number among the rollouts of its prompt.
         index: identifies it to the engine and the environments.
         need: lets the engine cancel its sequence.
         chat: None until the environment has been reset.
-        row: its last turn, while the KV cache keeps that for the next one.
+        row: the sequence of its last turn, while the KV cache keeps that sequence for the next turn.
         then: receives the environment's next result.
     """
 

@@ -16,13 +16,15 @@ BYTES_PER_LOGIT = 8  # of a decode step: in bf16, gathered over tensor-parallel 
 
 @dataclass(frozen=True)
 class Pacing:
-    """The defaults suit a CPU, where the host is the device and every token costs the same.
+    """The sizes by which the engine schedules its work on a device.
+
+    The defaults suit a CPU, where the host is the device and every token costs the same.
 
     Attributes:
         page_size: positions per page of the KV cache. With None, a page holds a whole sequence, as a CPU's attention is
             a matmul of contiguous tensors.
         prefill_step: prefills are padded to a multiple of so many tokens.
-        steps_per_turn: decode steps between two looks of the host.
+        steps_per_turn: decode steps in a turn, that is, between two reads of the sampled tokens by the host.
         turns_ahead: turns that are queued before the host reads the tokens of an earlier one.
         pads_batches: decode steps have only the sizes of `graph_size`.
         cheap_batch: adaptive sampling starts surplus samples only up to a batch of this size, which costs a decode step
@@ -49,7 +51,10 @@ PREFILL_STEP = 256
 
 
 def pacing_for(has_kernels: bool, weight_bytes: int) -> Pacing:
-    """Without kernels a GPU decodes like a CPU: torch's attention reads lengths on the host, which no graph can."""
+    """Return the pacing for a device: with kernels, a paged KV cache and padded batches; otherwise the CPU defaults.
+
+    Without kernels a GPU decodes like a CPU: torch's attention reads lengths on the host, which a CUDA graph cannot do.
+    """
     if not has_kernels:
         return Pacing()
     steps_per_turn = 4 if weight_bytes < _SMALL_MODEL_BYTES else 2
@@ -60,29 +65,32 @@ def pacing_for(has_kernels: bool, weight_bytes: int) -> Pacing:
 
 
 def page_size_for(pacing: Pacing, num_shared: int, num_own: int) -> int | None:
-    """That of `pacing`; or a small one in place of whole sequences, where that lets a step read a long prefix once.
+    """Return the page size of the KV cache, or None if a page holds a whole sequence.
 
-    Without kernels, a sequence's own pages are then gathered in each step, which triples the cost of reading them.
+    The page size of `pacing` is used if it has one. Otherwise, pages are small if that lets a decode step read a long
+    shared prefix once. Without kernels, a sequence's own pages are then gathered in each step, which triples the cost
+    of reading them.
 
     Args:
-        num_shared, num_own: the mean tokens of a sequence that are in its prefix, and that are not.
+        num_shared, num_own: the mean number of a sequence's tokens inside and outside its shared prefix.
     """
     return pacing.page_size or (_SMALL_PAGE if num_shared > 2 * (num_own + _SMALL_PAGE) else None)
 
 
 def break_even_batch(weight_bytes: int, sequence_bytes: int) -> int:
-    """The batch size at which a decode step's sequences cost as much as its fixed part.
+    """Return the batch size at which a decode step's sequences cost as much as the step's fixed overhead.
 
     Args:
-        sequence_bytes: of the KV cache and recurrent state of a typical sequence.
+        sequence_bytes: the size of the KV cache and recurrent state of a typical sequence.
     """
     return (weight_bytes + _OVERHEAD_BYTES) // (sequence_bytes + weight_bytes // _TOKENS_PER_READ + 1)
 
 
 def concurrent_sequences(memory: int, sequence_bytes: int, num_logits: int) -> int:
-    """As many as fit in `memory` bytes at their greatest length, of `sequence_bytes`, and have room for their logits.
+    """Return how many sequences to decode at once, so that their KV cache and their logits fit in `memory` bytes.
 
-    The lower limit is for long responses, most of which end early; the scheduler admits only those that have pages.
+    `sequence_bytes` is the cache size of a sequence at its greatest length. The cache never limits the result to fewer
+    than `FEWEST_SEQUENCES`: most long responses end early, and the scheduler admits only sequences that have pages.
     """
     for_cache = max(FEWEST_SEQUENCES, min(_MOST_SEQUENCES, memory // max(1, sequence_bytes) // 256 * 256))
     for_logits = memory // 8 // (BYTES_PER_LOGIT * num_logits)  # in the memory that the KV cache leaves

@@ -1,4 +1,4 @@
-"""Which prompts of a phase share a prefix, whose keys and values the `Scheduler` then computes once."""
+"""Finds the prompts of a phase that share a prefix, whose keys and values the `Scheduler` then computes once."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -11,7 +11,9 @@ _NUM_REMEMBERED = 32  # earlier prompts, with which those that arrive one by one
 
 
 class PrefixFinder:
-    """Its decisions depend on the tokens alone, so all ranks of a replica make the same.
+    """Assigns shared prefixes to prompts, and remembers recent prefixes and prompts for those that arrive later.
+
+    Its decisions depend on the tokens alone, so all ranks of a replica make the same ones.
 
     Args:
         least_saved: tokens that a prefix must save, as it takes a prefill of its own.
@@ -23,9 +25,10 @@ class PrefixFinder:
         self._remembered: deque[list[int]] = deque(maxlen=_NUM_REMEMBERED)
 
     def assign(self, prompts: Sequence[SharedPrompt]) -> list[SharedPrompt]:
-        """Set their `prefix`, and return them in the order in which to start them.
+        """Set each prompt's `prefix`, and return the prompts in the order in which to start them.
 
-        That is the given order, in which rewards can begin soonest, unless more prefixes than are kept would alternate.
+        The given order is kept, since it lets scoring begin soonest. If there are more prefixes than the KV cache
+        keeps, the prompts are grouped by prefix instead.
         """
         for prompt in prompts:
             prompt.prefix = self._longest_known(prompt.tokens[:-1]) if self._known else None

@@ -21,10 +21,10 @@ _SMALLEST_MODEL_BYTES = 2**24  # smaller matrices stay in the processor's caches
 
 
 class ReorderedWeights:
-    """A stage's weights for one phase of sampling.
+    """A pipeline stage's weights for one phase of sampling, copied to oneDNN's layout once that pays off.
 
     Args:
-        originals: from `find_weights_of_chunks`.
+        originals: the weights of each model chunk, from `find_weights_of_chunks`.
 
     Attributes:
         chunks: the `originals`, or copies of their current values.
@@ -38,13 +38,16 @@ class ReorderedWeights:
         self.discard()
 
     def discard(self) -> None:
-        """Free the copies. Call it before a change of the weights that torch does not count, as through `.data`."""
+        """Free the copies. Call this before changing the weights in a way that torch does not track, as via `.data`."""
         self.chunks, self._missed_gain = self._originals, 0
         self._copies: list[Weights] = []
         self._copied_versions: list[int] = []
 
     def prepare(self, num_tokens: int, spare_bytes: Callable[[], int]) -> None:
-        """Choose `chunks` for a forward pass over so many tokens. `spare_bytes` returns the memory that is free."""
+        """Set `chunks` to the originals or the reordered copies for a forward pass over `num_tokens` tokens.
+
+        The copies are made here, once they pay off and fit in the free memory, which `spare_bytes` returns.
+        """
         self.chunks = self._originals
         if not (self._is_possible and gains_from_reordering(num_tokens)):
             return

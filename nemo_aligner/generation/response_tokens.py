@@ -1,4 +1,4 @@
-"""The tokens of a response that continues a raw text. An answer to a chat is rendered by `chat/answers.py`."""
+"""Tokenizes a response that continues a raw text. An answer to a chat is rendered by `chat/answers.py`."""
 
 import functools
 from typing import Any
@@ -15,11 +15,11 @@ from nemo_aligner.errors import ConfigError, quoted
 def response_ids(
     prompt: str, response: str, tokenizer: Any, is_finished: bool = True, empty_block: str = ""
 ) -> list[int]:
-    """Token ids of `response` as the model would have to sample it, with one end token if it `is_finished`.
+    """Return the token ids of `response` as the model would have to sample it, with one end token if `is_finished`.
 
     Args:
-        prompt: the whole text before it.
-        empty_block: begins a response that has no reasoning; see `chat/legacy_rendering.py`.
+        prompt: the whole text before the response.
+        empty_block: the text to put before a response that has no reasoning; see `chat/legacy_rendering.py`.
 
     Raises:
         ConfigError: if the response has reasoning, but the prompt turns reasoning off.
@@ -39,7 +39,11 @@ def response_ids(
 
 
 def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags) -> str:
-    """The response as it continues the prompt, which may have begun a reasoning block or expect harmony's channels."""
+    """Return the response, with its reasoning rewritten in the form that continues the prompt.
+
+    The prompt may have opened a reasoning block, or expect harmony's channels. Raise ConfigError if the response has
+    reasoning but the prompt turns reasoning off.
+    """
     message, opening = Message.parse({"role": "assistant", "content": response}, prompt, think), think.open.strip()
     if prompt.endswith(harmony.GENERATION_PROMPT):
         return response if harmony.CHANNEL in response else harmony.write(message.reasoning, message.content)
@@ -62,7 +66,11 @@ def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags)
 
 
 def _end_id(prompt: list[int], tokenizer: Any) -> int:
-    """The template's end of turn, if the prompt uses it; else the last end token in the prompt; else EOS."""
+    """Return the id of the token that ends a response to this prompt.
+
+    It is the template's end-of-turn token if the prompt contains it or the template is harmony; else the last end token
+    in the prompt; else EOS.
+    """
     end_of_turn = template_of(tokenizer).end_id if has_chat_template(tokenizer) else None
     if end_of_turn is not None and (end_of_turn in prompt or template_of(tokenizer).is_harmony):
         return end_of_turn
@@ -72,7 +80,7 @@ def _end_id(prompt: list[int], tokenizer: Any) -> int:
 
 @functools.lru_cache(maxsize=8)
 def _loses_blanks(tokenizer: Any) -> bool:
-    """Whether a response's text lacks the blank with which it began, as with SentencePiece's tokenizers."""
+    """Return whether the tokenizer drops a response's leading space in decoding, as SentencePiece tokenizers do."""
     ids = tokenizer.text_to_ids("a b")
     ends_of_a = [end for end in range(len(ids)) if tokenizer.ids_to_text(ids[:end]).strip() == "a"]
     return bool(ends_of_a) and not tokenizer.ids_to_text(ids[ends_of_a[0] :]).startswith(" ")

@@ -16,14 +16,17 @@ from nemo_aligner.generation.sequence import Decoding, Sequence
 
 
 class Roster(NamedTuple):
-    """Who was in each slot when a snapshot was taken, int64 [B]. Tickets tell apart the users of one entry."""
+    """The entry and ticket of the sequence in each slot when a snapshot was taken, int64 [B].
+
+    A ticket tells apart the sequences that use the same entry one after another.
+    """
 
     entry_B: np.ndarray
     ticket_B: np.ndarray
 
 
 class RunningSequences:
-    """Indexed and iterated by slot; slots have no gaps."""
+    """The running sequences and their generated tokens, indexed and iterated by slot. Slots have no gaps."""
 
     def __init__(self, num_slots: int, decoding: Decoding):
         self._decoding = decoding
@@ -49,7 +52,7 @@ class RunningSequences:
         return self._by_slot[slot]
 
     def add(self, sequence: Sequence) -> None:
-        """Give it the next slot. It has its first pages."""
+        """Add a sequence in the next free slot. The sequence must already have its first pages."""
         entry, sequence.slot = self._free_entries.pop(), len(self._by_slot)
         self._by_slot.append(sequence)
         self._num_added += 1
@@ -59,7 +62,10 @@ class RunningSequences:
         self._num_pages_E[entry] = len(sequence.pages)
 
     def remove(self, sequence: Sequence) -> Sequence:
-        """Bring it up to date and take it out. Returns the last sequence, which gets its slot, or itself."""
+        """Remove a sequence, after bringing its generated tokens and log-probability up to date.
+
+        Return the sequence that was in the last slot. It moves to the freed slot, unless it is the removed one.
+        """
         entry, slot = int(self._entry_B[sequence.slot]), sequence.slot
         self._catch_up(entry, int(self._num_generated_E[entry]))
         self._ticket_E[entry] = 0
@@ -72,18 +78,18 @@ class RunningSequences:
         return last
 
     def num_generated(self, sequence: Sequence) -> int:
-        """As far as the host has seen."""
+        """Return how many tokens the sequence has generated, as far as the host has seen."""
         return int(self._num_generated_E[self._entry_B[sequence.slot]])
 
     def note_pages(self, sequences: list[Sequence]) -> None:
-        """Call it with sequences that have got more pages."""
+        """Record the current page counts of these sequences. Call this after they have received more pages."""
         self._num_pages_E[self._entry_B[[each.slot for each in sequences]]] = [len(each.pages) for each in sequences]
 
     def youngest(self) -> Sequence:
         return self._by_slot[int(self._ticket_E[self._entries].argmax())]
 
     def lacking_pages(self, num_steps: int, page_size: int) -> tuple[list[Sequence], list[int]]:
-        """The sequences whose pages cannot hold their next `num_steps` tokens, and how many pages they lack."""
+        """Return the sequences whose pages cannot hold their next `num_steps` tokens, and how many pages each lacks."""
         entry_B = self._entries
         # a finished sequence stays at its last token, and writes its keys and values again
         generated_B = np.minimum(self._num_generated_E[entry_B] + num_steps, self._decoding.max_length)
@@ -92,7 +98,7 @@ class RunningSequences:
         return [self._by_slot[slot] for slot in slots.tolist()], lacking_B[slots].tolist()
 
     def may_go_on_after(self, num_steps: int) -> bool:
-        """Whether a sequence may need a decode step after the next `num_steps`."""
+        """Return whether any sequence may still need a decode step after the next `num_steps` steps."""
         return bool((self._num_generated_E[self._entries] + num_steps < self._decoding.max_length).any())
 
     def roster(self) -> Roster:
@@ -101,7 +107,7 @@ class RunningSequences:
     def update(
         self, roster: Roster, progress_BX: np.ndarray, logprobs_BK: np.ndarray, end_strings: EndStrings
     ) -> list[Sequence]:
-        """Record the tokens of a snapshot (see `device_batch.progress`). Returns the sequences that have finished.
+        """Record the tokens of a snapshot (see `device_batch.progress`), and return the sequences that have finished.
 
         Raises:
             InvalidLogitsError: if the logits of a sequence that has not finished were NaN or infinite.
@@ -137,7 +143,10 @@ class RunningSequences:
         return self._entry_B[: len(self._by_slot)]
 
     def _ends_after(self, entry: int, length: int, end_strings: EndStrings) -> bool:
-        """If so, the tokens that the device has sampled after it are dropped."""
+        """Return whether the entry's sequence has ended, by an end token or stop string, within `length` new tokens.
+
+        If it ends there, it is marked as ended, and the tokens that the device has sampled after the end are dropped.
+        """
         sequence = self._by_entry[entry]
         if not sequence.is_end:
             self._catch_up(entry, length)

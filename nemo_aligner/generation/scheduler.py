@@ -1,4 +1,4 @@
-"""Decides on the host which sequences are decoded next, and which pages of the KV cache they have. Knows no tensors.
+"""Decides on the host which sequences are decoded next, and which pages of the KV cache they have. Uses no tensors.
 
 A sequence has the pages of the tokens that exist, whatever length it may reach. Sequences of one prompt share the pages
 that it fills. Sequences are admitted while pages are free. If the running ones need more than there are, the youngest
@@ -38,9 +38,9 @@ _NOTHING = SharedPrompt([], deque())  # what the cache has of a prompt without a
 
 @dataclass
 class Prefill:
-    """Tokens of several prompts, each from its position in `starts` on, for the pages and state slot of each.
+    """A planned prefill: the tokens of several prompts, with each prompt's start position, pages and state slot.
 
-    `prefixes` has, for each prompt, the one that ends at its start, or None.
+    `prefixes` has, for each prompt, the shared prefix that ends at its start position, or None.
     """
 
     tokens: list[list[int]]
@@ -74,11 +74,12 @@ Action = Prefill | Copies
 
 @dataclass
 class Changes:
-    """What has happened to the slots, in this order: sequences moved to others, and sequences were admitted.
+    """The changes to the batch's slots, to be applied in this order: moved sequences, then admitted sequences.
 
     Attributes:
-        moved: for each slot, the one that its sequence had before.
-        admitted, pages: slots with new sequences, and with other pages than before.
+        moved: maps the new slot of each moved sequence to its previous slot.
+        admitted: the slots that have new sequences.
+        pages: the slots whose pages have changed.
     """
 
     moved: dict[int, int] = field(default_factory=dict)
@@ -87,11 +88,13 @@ class Changes:
 
 
 class Scheduler:
-    """The running sequences, and the prompts in the cache whose sequences still wait.
+    """Admits, preempts and removes sequences, and plans the prefills and copies that the KV cache needs for that.
+
+    It holds the running sequences, and the stored prompts: those in the cache whose sequences still wait.
 
     Args:
         num_pages, page_size: of the cache; a sequence of the greatest length fits in it, with a page to spare.
-        pages_per_row: of a sequence of the greatest length.
+        pages_per_row: the number of pages of a sequence of the greatest length.
         max_stored: prompts that may be in the cache while their sequences wait.
         max_prefixes: prefixes that may be there besides; 0 shares none.
         num_micro_batches: micro-batches that the waiting sequences are shared between.
@@ -131,7 +134,7 @@ class Scheduler:
         self._changes = Changes()
 
     def take_changes(self) -> tuple[list[Action], Changes]:
-        """What has to be done in the cache, in this order, and what has changed in the slots, since the last call."""
+        """Return and clear the cache actions, in execution order, and the slot changes planned since the last call."""
         made = self._actions, self._changes
         self._actions, self._changes = [], Changes()
         return made
@@ -143,7 +146,10 @@ class Scheduler:
     # Running sequences
 
     def make_room(self, num_steps: int) -> bool:
-        """Give the running sequences the pages of their next `num_steps` tokens, if there are enough."""
+        """Give the running sequences the pages for their next `num_steps` tokens, and return True.
+
+        If too few pages are free, allocate none and return False.
+        """
         growing, numbers = self.running.lacking_pages(num_steps, self.page_size)
         if sum(numbers) > self.blocks.num_free:
             return False
@@ -157,7 +163,11 @@ class Scheduler:
         return True
 
     def remove(self, sequences: Collection[Sequence], num_steps: int) -> None:
-        """The last running sequences move to their slots. The device is up to `num_steps` tokens ahead of the host."""
+        """Remove running sequences, free their pages, and move the last running sequences into their slots.
+
+        A finished sequence that may have a next turn keeps its tokens in the cache, if possible. The device is up to
+        `num_steps` tokens ahead of the host.
+        """
         for sequence in sorted(sequences, key=lambda each: each.slot, reverse=True):  # so that none of them moves
             slot, last = sequence.slot, self.running.remove(sequence)
             if sequence.is_finished and sequence.continuation is not None and sequence.is_needed:
@@ -173,7 +183,10 @@ class Scheduler:
                     self._move_page(last, num_steps)
 
     def remove_unneeded(self, num_steps: int) -> list[Sequence]:
-        """Take out the sequences that are no longer needed, and prompts that need no more; see `remove`."""
+        """Remove and return the running sequences that are no longer needed; evict prompts that will start no more.
+
+        The device is up to `num_steps` tokens ahead of the host.
+        """
         unneeded = [sequence for sequence in self.running if not sequence.is_needed]
         for sequence in unneeded:
             sequence.is_finished = True
@@ -183,7 +196,10 @@ class Scheduler:
         return unneeded
 
     def preempt(self, waiting: deque[SharedPrompt], keep: SharedPrompt | None = None) -> None:
-        """Free the pages of a stored prompt other than `keep`, else of a prefix, else of the youngest sequence."""
+        """Free the pages of a stored prompt other than `keep`, else of a prefix, else of the youngest sequence.
+
+        A preempted prompt or sequence goes to the front of `waiting`.
+        """
         prompt = next((prompt for prompt in reversed(self._stored) if prompt is not keep), None)
         if prompt is not None:
             self._evict(prompt)
@@ -196,7 +212,7 @@ class Scheduler:
             waiting.appendleft(SharedPrompt(sequence.tokens, deque([sequence]), prefix=sequence.prefix))
 
     def preempt_all(self, waiting: deque[SharedPrompt]) -> None:
-        """Leave nothing in the cache."""
+        """Empty the KV cache, and move all stored prompts and running sequences to `waiting`."""
         while self._stored or self.running or self._prefixes:
             self.preempt(waiting)
         waiting += self._unstored_continuations
@@ -210,7 +226,10 @@ class Scheduler:
         self._unstored_continuations.clear()
 
     def _keep(self, sequence: Sequence, prompt: SharedPrompt, slot: int) -> None:
-        """Leave its tokens in the cache for its next turn, if they are still all there and there is room."""
+        """Store a finished sequence's tokens in the cache as `prompt`, the prompt of its next turn.
+
+        If some of its pages or its recurrent state are lost, or there is no room, the prompt is prefilled again later.
+        """
         prompt.tokens, pages = sequence.tokens, [page for page in sequence.pages if page is not None]
         prompt.prefix = sequence.prefix
         num_stored = len(prompt.tokens) - 1  # the last one may not have been an input yet
@@ -244,10 +263,10 @@ class Scheduler:
     # Waiting sequences
 
     def admit(self, waiting: deque[SharedPrompt], num_steps: int) -> None:
-        """Start sequences while there are slots, and pages for them and their next `num_steps` tokens.
+        """Start waiting sequences while there are free slots, and pages for them and their next `num_steps` tokens.
 
-        Running sequences wait for one prefill in a turn at most. The next sequence is one of the prompt with the fewest
-        undecided ones.
+        If sequences are already running, at most one prefill is planned, since they have to wait for it. The next
+        sequence comes from the prompt with the fewest undecided sequences.
         """
         waiting += self._unstored_continuations
         self._unstored_continuations.clear()
@@ -274,11 +293,11 @@ class Scheduler:
                 queue, has_preempted = self._queue(), True
 
     def _queue(self) -> list[tuple[int, int, SharedPrompt]]:
-        """A heap of the stored prompts that have waiting sequences."""
+        """Return a heap of the stored prompts that have waiting sequences, fewest undecided sequences first."""
         return sorted((each.num_undecided, place, each) for place, each in enumerate(_with_sequences(self._stored)))
 
     def _start_next(self, prompt: SharedPrompt, num_steps: int) -> bool:
-        """False if there are too few pages."""
+        """Start the stored prompt's next waiting sequence and return True; return False if too few pages are free."""
         sequence: Sequence = prompt.sequences[0]
         num_positions = len(sequence.prompt) + min(len(sequence.generated) + num_steps, self._decoding.max_length)
         if not self._has_room(self._num_pages(num_positions) - prompt.num_stored // self.page_size):
@@ -294,7 +313,10 @@ class Scheduler:
         return True
 
     def _prefill_next(self, waiting: deque[SharedPrompt]) -> bool:
-        """Plan a prefill: the next pieces of stored prompts, or else new ones. False if there is nothing to do."""
+        """Plan a prefill of the next chunks of partly prefilled prompts, or else of new prompts from `waiting`.
+
+        Return False if there is nothing to prefill.
+        """
         if begun := [prompt for prompt in (*self._prefixes.values(), *self._stored) if not prompt.is_stored]:
             if not (prompts := self._with_pages(begun)):
                 self._evict(begun[0])
@@ -316,9 +338,11 @@ class Scheduler:
         return True
 
     def _store_next(self, waiting: deque[SharedPrompt]) -> list[SharedPrompt]:
-        """Give pages to as many waiting prompts as one prefill takes; several cost little more than one.
+        """Give pages to as many waiting prompts as fit in one prefill, and return these prompts.
 
-        Of waiting sequences, only this micro-batch's share is taken, unless it has free slots for more.
+        A prefill of several prompts costs little more than a prefill of one. Only this micro-batch's share of the
+        waiting sequences is taken, unless it has free slots for more. A prefix that is not yet in the cache is stored
+        in place of its prompt, and ends the list.
         """
         num_waiting = sum(len(prompt.sequences) for prompt in waiting)
         num_left, num_tokens = max(self.num_slots - len(self.running), num_waiting // self._num_micro_batches), 0
@@ -344,7 +368,10 @@ class Scheduler:
         return prompts
 
     def _with_pages(self, begun: list[SharedPrompt]) -> list[SharedPrompt]:
-        """The first of these, as many as one prefill takes and there are pages for; each then has its pages."""
+        """Allocate the missing pages of the first prompts in `begun`, and return these prompts.
+
+        As many prompts are taken as fit in one prefill and in the free pages.
+        """
         prompts: list[SharedPrompt] = []
         num_tokens = 0
         for prompt in begun[:MAX_PROMPTS_PER_PREFILL]:
@@ -358,7 +385,10 @@ class Scheduler:
         return prompts
 
     def _can_store(self, num_pages: int, waiting: deque[SharedPrompt], prefix: Prefix | None) -> bool:
-        """Whether there is room for a prompt with this prefix. Idle prompts and other prefixes make some if needed."""
+        """Return whether a prompt that needs `num_pages` pages can be stored, after making room for it if necessary.
+
+        Prompts without waiting sequences are evicted to `waiting` first, then unused prefixes other than `prefix`.
+        """
         while (is_full := len(self._stored) >= self._max_stored) or not self._has_room(num_pages):
             if (idle := next((prompt for prompt in self._stored if not prompt.has_sequences), None)) is not None:
                 self._evict(idle)
@@ -378,7 +408,10 @@ class Scheduler:
         self._stored.remove(prompt)
 
     def _store_prefix(self, prefix: Prefix) -> SharedPrompt:
-        """Give it pages; it still has to be prefilled."""
+        """Allocate pages for a prefix, and return it as a stored prompt that still has to be prefilled.
+
+        At the limit on prefixes, the least recently used one is evicted.
+        """
         if len(self._prefixes) == self._max_prefixes:
             self._evict_prefix(next(iter(self._prefixes)))
         stored = self._prefixes[prefix] = SharedPrompt([*prefix.tokens, 0], deque())  # a last token is never stored
@@ -390,7 +423,7 @@ class Scheduler:
         self._release(self._prefixes.pop(prefix))
 
     def _unused_prefixes(self) -> list[Prefix]:
-        """Those whose pages no prompt or sequence shares, the least recently used first."""
+        """Return the stored prefixes whose pages no prompt or sequence shares, the least recently used first."""
         return [prefix for prefix, stored in self._prefixes.items() if not self.blocks.is_shared(stored.pages[0])]
 
     # Pages and states
@@ -399,11 +432,14 @@ class Scheduler:
         return -(-num_positions // self.page_size)
 
     def _has_room(self, num_pages: int) -> bool:
-        """Whether so many pages are free, and one more for each running sequence, which may need it soon."""
+        """Return whether `num_pages` pages are free, plus one for each running sequence that may soon need another."""
         return self.blocks.num_free >= num_pages + (0 if self._has_whole_rows else len(self.running))
 
     def _pages_after(self, base: SharedPrompt, num_positions: int, highest: bool = False) -> list[int]:
-        """Pages for so many positions, of which the first are those stored of `base`. Its full pages are shared."""
+        """Allocate and return the pages for `num_positions` positions that begin with the stored tokens of `base`.
+
+        The full pages of `base` are shared, and its partly filled page is copied.
+        """
         num_shared, rest = divmod(base.num_stored, self.page_size)
         self.blocks.share(pages := base.pages[:num_shared])
         pages += [self._copy_of(base.pages[num_shared], rest, highest)] if rest else []
@@ -431,7 +467,7 @@ class Scheduler:
             states[slot] = None if source is None else states.get(source, source)
 
     def _copies(self) -> Copies:
-        """Those since the last prefill."""
+        """Return the `Copies` action that follows the last planned prefill, appending a new one if there is none."""
         if self._actions and isinstance(last := self._actions[-1], Copies):
             return last
         self._actions.append(copies := Copies())
@@ -443,7 +479,10 @@ def _with_sequences(prompts: Iterable[SharedPrompt]) -> Iterator[SharedPrompt]:
 
 
 def _take(prompt: SharedPrompt, number: int, waiting: deque[SharedPrompt]) -> SharedPrompt:
-    """The prompt with at most `number` of its sequences, or all if more may follow; the others wait."""
+    """Take up to `number` of a prompt's sequences from `waiting`, and return a prompt that holds them.
+
+    The other sequences keep waiting. A prompt that may still get more sequences is taken whole.
+    """
     if len(prompt.sequences) <= number or prompt.may_grow:
         waiting.remove(prompt)
         return prompt

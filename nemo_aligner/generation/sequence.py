@@ -22,8 +22,9 @@ class Decoding:
     Attributes:
         max_length, min_length: maximum number of tokens a sequence generates, and the number before it may end.
         end_ids: tokens that end a sequence by themselves.
-        num_tokens: of the tokenizer, which may have fewer or more than the model has logits; others are never sampled.
-        num_logits: logits of the model's own vocabulary, behind which there may be padding; None for all.
+        num_tokens: the tokenizer's vocabulary size, which may differ from the number of the model's logits. Ids beyond
+            it are never sampled.
+        num_logits: logits of the model's own vocabulary, after which there may be padding; None for all.
         suppressed_ids, suppressed_first_ids: tokens that are never sampled, and not as a sequence's first token.
     """
 
@@ -39,7 +40,7 @@ class Decoding:
 
 @dataclass(frozen=True, eq=False)
 class Prefix:
-    """Tokens that several prompts begin with. Each of these has at least one more."""
+    """Tokens that several prompts begin with. Each of these prompts has at least one more token."""
 
     tokens: list[int]
 
@@ -50,8 +51,8 @@ class Sequence:
 
     Attributes:
         uniform_L: its random numbers, float64.
-        index: that of its prompt among those sampled together.
-        number: among the prompt's sequences, on which `need` decides.
+        index: the index of its prompt among the prompts that are sampled together.
+        number: its number among the prompt's sequences, by which `need` decides whether it is needed.
         generated, logprob: its tokens, and their log-probability under the model at temperature 1 (NaN if unknown).
             While it runs, they may lag behind `RunningSequences`.
         last_logprob: the part of `logprob` that is its last token's.
@@ -59,8 +60,8 @@ class Sequence:
         slot, pages: its place in the batch and in the KV cache, while it runs. A page is None once it is outside the
             attention window.
         continuation: the prompt of its next turn, for which its pages stay in the cache; see `Engine.resume`.
-        max_length: tokens that it may generate, if these are fewer than those of `Decoding`.
-        prefix: that of its prompt, for when it is preempted or continued.
+        max_length: the number of tokens that it may generate, if that is below `Decoding.max_length`.
+        prefix: the shared prefix of its prompt, for when it is preempted or continued.
     """
 
     prompt: list[int]
@@ -90,11 +91,11 @@ class Sequence:
 
 @dataclass(eq=False)
 class SharedPrompt:
-    """Waiting sequences with the same tokens. These are in the cache, in `pages`, up to `num_stored`.
+    """A prompt and the sequences that wait to start from it. Its first `num_stored` tokens are cached in `pages`.
 
     Attributes:
         need: decides on more sequences, which it adds to `sequences`; None if there will be no more.
-        state_slot: of the recurrent state after the stored tokens, if the model has one.
+        state_slot: the slot of the recurrent state after the stored tokens, if the model has one.
         prefix: what it has in common with other prompts.
     """
 
@@ -108,7 +109,7 @@ class SharedPrompt:
 
     @property
     def is_stored(self) -> bool:
-        """But for the last token, which the sequences decode first."""
+        """Whether the KV cache has all of the prompt's tokens except the last, which the sequences decode first."""
         return self.num_stored == len(self.tokens) - 1
 
     @property
@@ -119,7 +120,7 @@ class SharedPrompt:
 
     @property
     def may_grow(self) -> bool:
-        """Whether it may still get sequences."""
+        """Whether the prompt may still get more sequences."""
         return self.need is not None and self.need.may_grow
 
     @property
@@ -128,17 +129,17 @@ class SharedPrompt:
 
     @property
     def is_open(self) -> bool:
-        """Whether it has sequences that wait, or may still get some."""
+        """Whether the prompt has waiting sequences, or may still get some."""
         return self.has_sequences or self.may_grow
 
     @property
     def num_undecided(self) -> int:
-        """Sequences before the next one that may make it superfluous."""
+        """The number of earlier, unscored sequences whose rewards may make the prompt's next sequence surplus."""
         return 0 if self.need is None else self.need.num_undecided
 
 
 def continuation() -> SharedPrompt:
-    """For a sequence that may have a next turn; its tokens are not known yet."""
+    """Return an empty prompt as the placeholder for a sequence's next turn, whose tokens are not known yet."""
     need = Need(1, 1)
     return SharedPrompt([], need.rows, need)
 
@@ -148,5 +149,5 @@ def any_waiting(prompts: Iterable[SharedPrompt]) -> bool:
 
 
 def shared_prompts(sequences: Iterable[Sequence]) -> deque[SharedPrompt]:
-    """Sequences that are all to be decoded; neighbours with the same prompt share it."""
+    """Group consecutive sequences with the same prompt tokens, and return a `SharedPrompt` for each group."""
     return deque(SharedPrompt(prompt, deque(same)) for prompt, same in groupby(sequences, lambda each: each.prompt))

@@ -15,14 +15,20 @@ _BATCHES = 2.0  # break-even batches that the unsolved prompts share
 
 
 class Speculation:
-    """Remembers the pass rate from phase to phase. All ranks of a replica make the same calls."""
+    """Decides how many samples of each unsolved prompt start before earlier samples have their rewards.
+
+    It remembers the pass rate from phase to phase. All ranks of a replica make the same calls.
+    """
 
     def __init__(self) -> None:
         self._num_judged = self._num_accepted = 0.0
         self._open: dict[Need, None] = {}  # unsolved prompts, in order
 
     def begin(self, needs: Collection[Need], break_even_batch: int, cheap_batch: int | None) -> None:
-        """Start a phase, with as many samples as the pass rate justifies, or as fill `Pacing.cheap_batch`."""
+        """Start a phase, and let the adaptive prompts in `needs` run samples ahead of their rewards.
+
+        They run as many samples as fill a batch of `cheap_batch`, or, if that is None, as the pass rate justifies.
+        """
         self._open = dict.fromkeys(need for need in needs if need.is_adaptive)
         if self._open:
             self._num_judged, self._num_accepted = _HISTORY * self._num_judged, _HISTORY * self._num_accepted
@@ -30,7 +36,10 @@ class Speculation:
             self._raise_level()
 
     def observe(self, need: Need, judgement: Judgement) -> None:
-        """Called with the argument of `need.judge`, before it."""
+        """Update the pass rate with a prompt's new rewards, and let more samples run ahead if that is now justified.
+
+        Call this before passing the same `judgement` to `need.judge`.
+        """
         if need not in self._open:
             return
         self._num_judged += len(judgement.scored)
@@ -40,7 +49,11 @@ class Speculation:
         self._raise_level()
 
     def _raise_level(self) -> None:
-        """The level is the number of running samples for each missing acceptance; started ones cannot be recalled."""
+        """Recompute the level, and apply it to all unsolved prompts if it has risen.
+
+        The level is the number of running samples for each missing acceptance. It never falls, because started samples
+        cannot be recalled.
+        """
         if not self._open:
             return
         first = next(iter(self._open))
@@ -58,7 +71,7 @@ class Speculation:
         return need.max_rollouts if self._is_another_round_dearer(need, level, pass_rate=1 / expected) else level
 
     def _is_another_round_dearer(self, need: Need, level: int, pass_rate: float) -> bool:
-        """Whether holding back the samples above `level` saves less than waiting for them is expected to cost.
+        """Return whether holding back the samples above `level` saves less than another round is expected to cost.
 
         A round costs as much as a break-even batch of samples, however few of them it has.
         """

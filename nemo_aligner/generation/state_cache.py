@@ -17,7 +17,10 @@ from nemo_aligner.tensors import copy_rows_, to_device_async
 
 
 class StateCache:
-    """`states` are [L, S, ...]. A running row has the slot of its number; stored prompts have `prompt_slots`."""
+    """The recurrent states of the running sequences and the stored prompts.
+
+    The tensors of `states` are [L, S, ...]. Row i of the batch uses slot i; stored prompts use `prompt_slots`.
+    """
 
     def __init__(
         self,
@@ -37,11 +40,15 @@ class StateCache:
 
     @property
     def layout(self) -> tuple[int, ...]:
-        """Determines the address of every state, which captured CUDA graphs depend on."""
+        """A tuple that determines the address of every state, which captured CUDA graphs depend on."""
         return *(x.data_ptr() for x in self.states), self.prompt_slots.stop
 
     def copy_(self, sources: Mapping[int, int | None], layers: slice) -> None:
-        """Give each slot the state that its source had before; None resets it to that of an empty sequence."""
+        """Copy states between slots, in these layers. `sources` maps each target slot to its source slot.
+
+        All sources are read before any target is written. A source of None resets the slot to an empty sequence's
+        state.
+        """
         states = [x[layers] for x in self.states]
         if copied := {slot: source for slot, source in sources.items() if source is not None}:
             copy_rows_(states, copied)
@@ -53,7 +60,10 @@ class StateCache:
     def prefill_(
         self, projected_TP: torch.Tensor, recurrence: Recurrence, layer: int, segments: Segments, slots: torch.Tensor
     ) -> torch.Tensor:
-        """Continue the sequences in `slots`, int64, by these segments. Padding after them has outputs of zero."""
+        """Run a layer's recurrence over the segments, update the states in `slots` (int64), and return the outputs.
+
+        Each segment continues from the state in its slot. Padding after the segments has outputs of zero.
+        """
         cached = [x[layer] for x in self.states]
         before = State(*(x.index_select(0, slots) for x in cached))
         output, after = recurrence.scan(projected_TP[: segments.num_tokens], segments, before)
@@ -64,5 +74,5 @@ class StateCache:
     def step_(
         self, projected_BP: torch.Tensor, recurrence: Recurrence, layer: int, is_active_B: torch.Tensor
     ) -> torch.Tensor:
-        """Continue those of the first B rows that are active by one token."""
+        """Advance a layer's states of the active rows among the first B by one token, and return the outputs."""
         return recurrence.step_(projected_BP, State(*(x[layer, : len(projected_BP)] for x in self.states)), is_active_B)

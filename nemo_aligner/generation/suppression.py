@@ -9,7 +9,7 @@ from nemo_aligner.generation.sequence import Decoding
 
 
 class Suppression:
-    """The S suppressed tokens of a `Decoding`, on the device. Nothing in it waits for the device."""
+    """Masks the logits of the S suppressed tokens of a `Decoding`, without making the host wait for the device."""
 
     def __init__(self, decoding: Decoding, device: torch.device):
         num_ids = min(decoding.num_tokens, decoding.num_logits or decoding.num_tokens)
@@ -20,7 +20,7 @@ class Suppression:
 
     @contextlib.contextmanager
     def applied_to(self, logits_BV: torch.Tensor, count_generated: Callable[[], torch.Tensor]) -> Iterator[None]:
-        """Context manager in which the logits of the suppressed tokens are -inf.
+        """Set the logits of the suppressed tokens to -inf within the block.
 
         They are changed in place, as a copy of all logits can take a gigabyte. They are restored afterwards, as the
         log-probabilities of the sampled tokens must equal those that training computes.

@@ -1,4 +1,4 @@
-"""An existing answer as a rollout. Every way into SFT passes through here: files, `--sft-epochs` and `policy.learn`."""
+"""Turns existing answers into rollouts. All SFT targets pass through here: files, `--sft-epochs` and `policy.learn`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -21,9 +21,10 @@ from nemo_aligner.rollout import Episode, Prompt, Rollout
 
 @dataclass(frozen=True)
 class Targets:
-    """
+    """Tokenizes given answers and transcripts into rollouts to train on (SFT targets).
+
     Attributes:
-        tokenizer: the policy's, in NeMo's wrapper.
+        tokenizer: the policy's tokenizer, in NeMo's wrapper.
         legacy_targets, legacy_reading: a resumed run keeps the targets that it began with; see `DataSettings`.
     """
 
@@ -33,11 +34,11 @@ class Targets:
 
     @classmethod
     def of_run(cls, data: Mapping[str, Any], tokenizer: Any) -> "Targets":
-        """For a run with this section `model.data`."""
+        """Return the `Targets` for a run whose config section `model.data` is `data`."""
         return cls(tokenizer, bool(data.get("legacy_targets")), bool(data.get("legacy_reading")))
 
     def of_answer(self, prompt: Prompt, message: dict, is_finished: bool = True) -> Rollout:
-        """One assistant message, all of whose tokens are trained on.
+        """Return a rollout whose response is one assistant message, all of whose tokens are trained on.
 
         Args:
             prompt: its record has the rendered `text`.
@@ -68,14 +69,14 @@ class Targets:
     def of_transcript(
         self, prompt: Prompt, messages: Sequence[dict], is_finished: bool = True, is_sampled: bool = False
     ) -> Rollout:
-        """The messages after a chat, as an episode of which only the assistant's turns are trained on.
+        """Return an episode's rollout for the messages that follow a chat prompt; only assistant turns are trained on.
 
         Args:
-            is_sampled: by this library. Replies of an environment then stay text, as they did in sampling, and an
-                episode with a malformed turn is marked instead of refused.
+            is_sampled: whether this library sampled the messages. Replies of an environment then stay text, as they did
+                in sampling, and an episode with a malformed turn is marked instead of rejected.
 
         Raises:
-            ConfigError: as `of_answer`, or if the prompt is no chat.
+            ConfigError: if the chat template cannot express the messages, or if the prompt is not a chat.
         """
         record = prompt.record
         if "messages" not in record or not has_chat_template(self.tokenizer):

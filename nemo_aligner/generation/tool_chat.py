@@ -12,10 +12,15 @@ from nemo_aligner.generation.episode_rules import Turn
 
 
 class ToolChat:
-    """An episode that begins with `messages`. Arguments and errors are those of `Conversation`.
+    """The chat of one episode, which parses sampled turns and tokenizes the environment's responses.
+
+    The chat begins with `messages`. `tools` are JSON schemas, and `options` are the prompt's `chat_template_kwargs`.
 
     Attributes:
         opening: token ids of the prompt, up to the assistant's first turn.
+
+    Raises:
+        ConfigError: if there is no chat template, it rejects the messages, or its tool calls cannot be parsed.
     """
 
     def __init__(self, tokenizer: Any, messages: Sequence[dict], tools: Sequence[dict], options: Mapping | None = None):
