@@ -54,7 +54,8 @@ UNUSED_PARAMS = ("add_BOS", "all_probs", "compute_logprob")  # NeMo's, among the
 
 @dataclass(frozen=True)
 class DirectSettings:
-    """
+    """The response lengths and the prompt format that a policy's `respond`, `sample` and `learn` use.
+
     Attributes:
         max_length, min_length: tokens of a response; an argument `max_length` replaces the first.
         form: how prompts are read.
@@ -66,7 +67,9 @@ class DirectSettings:
 
     @classmethod
     def of(cls, model: DictConfig, overrides: Sequence[str]) -> "DirectSettings":
-        """What the `overrides` of `load_policy` have set in the section `model`. Warns of those without effect.
+        """Return the settings that the `overrides` of `load_policy` have made in the config section `model`.
+
+        Warn about each override that has no effect on `respond`, `sample` or `learn`.
 
         Raises:
             ConfigError: for an unknown `rs.loss_normalization`.

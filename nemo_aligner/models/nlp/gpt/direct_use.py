@@ -22,7 +22,10 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 
 
 def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordForm = AS_IT_IS) -> list[Prompt]:
-    """Prompts in any form that `sample` takes, numbered from 0. Raises ConfigError for one that cannot be used."""
+    """Tokenize prompts given in any form that `sample` takes, and return them numbered from 0.
+
+    Raise ConfigError for a prompt that cannot be used.
+    """
     return [
         Prompt(torch.tensor(prompt_ids(record["text"], tokenizer)), row, record)
         for row, record in enumerate(records_of(prompts, tokenizer, form))
@@ -30,7 +33,7 @@ def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordF
 
 
 def response_texts(rollouts: Sequence[Rollout], tokenizer: TokenizerSpec, end_strings: Sequence[str]) -> list[str]:
-    """The text of each response, with any reasoning in a `<think>` block."""
+    """Return the text of each response, with any reasoning in a `<think>` block."""
     completions = list(map(Detokenizer(tokenizer, end_strings).parse, rollouts))
     return [str(with_reasoning(text)) for text in text_columns(completions)["responses"]]
 
@@ -38,7 +41,11 @@ def response_texts(rollouts: Sequence[Rollout], tokenizer: TokenizerSpec, end_st
 def training_batch(
     prompts: Iterable, responses: Iterable[str], tokenizer: TokenizerSpec, form: RecordForm, micro_batch_size: int
 ) -> RolloutBatch:
-    """The arguments of `learn` as a batch, with its errors. The chat template renders the answer to a chat."""
+    """Tokenize the prompts and responses that `learn` was given, and return them as a batch.
+
+    The chat template renders the answer to a chat. Raise ValueError if the responses do not fill whole micro-batches;
+    unusable prompts or responses raise ConfigError, TypeError or ValueError.
+    """
     tokenized = tokenized_prompts(prompts, tokenizer, form)
     texts = texts_of(responses, len(tokenized))
     if len(texts) % micro_batch_size:

@@ -1,4 +1,4 @@
-"""What a policy can sample: the lengths of prompts, and episodes with tools."""
+"""Checks what a policy can sample: the lengths of prompts, and episodes with tools."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -15,7 +15,7 @@ from nemo_aligner.rollout import Prompt
 
 
 def longest_prompt(cfg: DictConfig, max_length: int) -> int:
-    """The most prompt tokens after which a model with this config can generate up to `max_length` tokens."""
+    """Return the greatest prompt length, in tokens, after which the model can generate up to `max_length` tokens."""
     if (cfg.get("rope_scaling") or {}).get("rope_type") == "longrope":  # see `check_longest`
         return cfg.data.seq_length - max_length
     return cfg.encoder_seq_length - (max_length if _has_position_table(cfg) else 1)

@@ -42,7 +42,7 @@ class GeneratingModel(Protocol):
 
 
 class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
-    """Records where each row ended, and returns its length (prompt, response and ending token) afterwards.
+    """A generation strategy that records where each row ended, to report its length (prompt, response and end token).
 
     Args:
         model: the actor.
@@ -61,7 +61,9 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
     def end_of_generation_condition(
         self, tokens: torch.Tensor, prev: torch.Tensor, eod_id: int, end_strings: list[str]
     ) -> torch.Tensor:
-        """Which rows the token at position t ends, bool [B]. Called on the last pipeline stage, once per position.
+        """Return which rows the token at position t ends, bool [B], and record each row's first permitted end.
+
+        Called on the last pipeline stage, once per position.
 
         Args:
             tokens: everything up to and including position t, int64 [B, t + 1].
@@ -81,14 +83,15 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
         return is_end
 
     def get_lengths(self) -> torch.Tensor:
-        """Final lengths, int64 [B], on every rank of the replica; all pipeline ranks call it together.
+        """Return each row's final length, int64 [B], on every rank of the replica. All pipeline ranks call it together.
 
-        For a row that ended within its budget, the position after its ending token, else prompt + `max_length`.
+        For a row that ended within `max_length` tokens, the length is the position after its end token. For any other
+        row, it is the prompt's length plus `max_length`.
         """
         return self._final_state()[0]
 
     def get_is_end(self) -> torch.Tensor:
-        """Which rows ended within their budget, bool [B]; called like `get_lengths`."""
+        """Return which rows ended within `max_length` tokens, bool [B]. All pipeline ranks call it together."""
         return self._final_state()[1]
 
     def _final_state(self) -> tuple[torch.Tensor, torch.Tensor]:
@@ -100,7 +103,7 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
         return torch.where(is_end, end_position + 1, self.context_lengths + self.max_length), is_end
 
     def end_token_ids(self, eod_id: int, end_strings: list[str]) -> list[int]:
-        """The ids that end a response by themselves: the model's end tokens, and end strings of a single token."""
+        """Return the ids that end a response by themselves: the model's end tokens, and single-token stop strings."""
         return sorted({eod_id, *end_strings_of(end_strings, self.model.tokenizer).token_ids})
 
     def _ends_with_token_or_string(self, tokens, prev, undecided, eod_id, end_strings) -> torch.Tensor:
@@ -113,7 +116,10 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
 
 
 def generate_arguments(policy: GeneratingModel, inputs: Any, length_params: Mapping | None, strategy: Any) -> tuple:
-    """`inputs` and `strategy` for NeMo's `generate`. A list of texts becomes padded tokens and their lengths."""
+    """Return the arguments `inputs` and `strategy` for NeMo's `generate`.
+
+    A list of texts becomes padded tokens and their lengths. A missing strategy becomes NeMo's strategy for GPT models.
+    """
     if isinstance(inputs, list) and all(isinstance(text, str) for text in inputs):
         tokenizer, max_length = policy.tokenizer, (length_params or get_default_length_params())["max_length"]
         columns = pad_batch([prompt_ids(text, tokenizer) for text in inputs], tokenizer.eos_id, max_length)
@@ -123,7 +129,7 @@ def generate_arguments(policy: GeneratingModel, inputs: Any, length_params: Mapp
 
 
 def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt]) -> list[Rollout]:
-    """A rollout for each prompt, from `policy.generate`. All ranks of a replica call it together.
+    """Sample one rollout for each prompt with `policy.generate`. All ranks of a replica call this together.
 
     Raises:
         AssertionError: if `generate` returns fewer tokens than its strategy has counted.

@@ -26,15 +26,15 @@ def masked_loss(
     num_microbatches: int,
     per_micro_batch: bool,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """A micro-batch's loss, and the same without weights and without a gradient; float32 scalars.
+    """Return a micro-batch's weighted negative log-likelihood, and its unweighted, detached one; float32 scalars.
 
     Megatron averages over micro-batches and replicas. The loss is scaled so that this average is the mean over all
     loss tokens of the global batch.
 
     Args:
         logprobs, weights: float32 of the same shape; a weight is the mask's entry times the sequence's weight.
-        num_loss_tokens: the sum of the global batch's mask. None: that of the replicas' current micro-batches, which
-            takes a collective.
+        num_loss_tokens: the sum of the global batch's mask. With None, the weights of the replicas' current
+            micro-batches are summed, which takes a collective.
         per_micro_batch: take the mean over this micro-batch's tokens instead (`rs.loss_normalization=micro_batch`).
     """
     if per_micro_batch:
@@ -51,7 +51,10 @@ def masked_loss(
 
 
 def padded_step(policy: passes.PipelineModel, data_iterator: Iterator[dict], model: Callable) -> StepResult:
-    """The pipeline step of a micro-batch from `BatchShare.micro_batches`, or of only `response_tokens` and `mask`."""
+    """Run the next padded micro-batch through this pipeline stage, and return the output and the loss function.
+
+    The micro-batch comes from `BatchShare.micro_batches`, or has only `response_tokens` and `mask`.
+    """
     microbatch = next(data_iterator)
     inputs = passes.stage_inputs(policy, microbatch)
 
@@ -71,7 +74,10 @@ def padded_step(policy: passes.PipelineModel, data_iterator: Iterator[dict], mod
 
 
 def packed_step(policy: passes.PipelineModel, num_loss_tokens: torch.Tensor, num_packs: int) -> Callable:
-    """The pipeline step of each of `num_packs` packs. It starts no collective, as replicas differ in that number."""
+    """Return a pipeline step function that runs one of `num_packs` packs and returns its output and loss function.
+
+    The step starts no collective, because replicas differ in their numbers of packs.
+    """
 
     def step(data_iterator: Iterator[Pack], model: torch.nn.Module) -> StepResult:
         pack = next(data_iterator).to(current_device())
@@ -116,13 +122,13 @@ class BatchShare:
             raise ValueError("a batch with weights needs model.rs.loss_normalization=global_batch")
 
     def rows(self) -> passes.Rows:
-        """For packing: each sequence's tokens, and its mask times its weight."""
+        """Return the rows to pack: each sequence's tokens, and its loss mask times its weight."""
         if self._weights is None:
             return self._rows
         return [(tokens, mask * weight) for (tokens, mask), weight in zip(self._rows, self._weights, strict=True)]
 
     def micro_batches(self, count: int) -> list[dict[str, Any]]:
-        """For `padded_step`: `count` consecutive parts, whose masks include the weights."""
+        """Split the batch into `count` consecutive micro-batches for `padded_step`, with the weights in their masks."""
         tokens, masks = self._batch["response_tokens"], self._batch["mask"]
         if self._weights is not None:
             masks = masks.cpu() * self._weights[:, None]
@@ -131,12 +137,16 @@ class BatchShare:
         return [{"response_tokens": part, "mask": mask, **shared} for part, mask in parts]
 
     def global_metrics(self, reports: list[dict[str, torch.Tensor]]) -> dict[str, float]:
-        """On all ranks, the means of what the last stage has reported for each micro-batch. Collective over the job."""
+        """Return the mean "loss" over micro-batches and replicas, and the mean "nll" if the batch has weights.
+
+        `reports` has the last pipeline stage's metrics for each micro-batch. Collective over the job; all ranks get the
+        result.
+        """
         return {name: _global_mean(reports, name) for name in (("loss", "nll") if self._is_weighted else ("loss",))}
 
 
 def _global_mean(reports: list[dict[str, torch.Tensor]], name: str) -> float:
-    """The mean over micro-batches and replicas; NaN if a subclass's loss does not report this metric."""
+    """Return a metric's mean over micro-batches and replicas; NaN if a subclass's loss does not report the metric."""
     mean = torch.zeros((), dtype=torch.float32, device=current_device())
     if reports:
         missing = mean + torch.nan
@@ -147,7 +157,7 @@ def _global_mean(reports: list[dict[str, torch.Tensor]], name: str) -> float:
 
 
 def _mean_over_replicas(value: torch.Tensor) -> torch.Tensor:
-    """Overwrites `value` with the sum."""
+    """Return the mean of `value` over the data-parallel replicas. `value` itself is overwritten with the sum."""
     torch.distributed.all_reduce(value, group=parallel_state.get_data_parallel_group())
     return value / parallel_state.get_data_parallel_world_size()
 

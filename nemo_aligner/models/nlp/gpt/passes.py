@@ -47,7 +47,10 @@ class PipelineModel(Protocol):
 def run_schedule(
     policy: PipelineModel, step: Callable, microbatches: list, width: int, size: int, forward_only: bool, **options: Any
 ) -> list:
-    """On the last stage, what the loss function of `step` reports for each micro-batch; on the others, nothing.
+    """Run the micro-batches through Megatron's pipeline schedule, with a backward pass unless `forward_only`.
+
+    On the last stage, return what the loss function of `step` reports for each micro-batch; on the others, an empty
+    list.
 
     Args:
         width, size: tokens per row, and rows per micro-batch.
@@ -69,7 +72,7 @@ def run_schedule(
 
 
 def stage_inputs(policy: PipelineModel, microbatch: dict) -> dict[str, Any]:
-    """The inputs of a padded micro-batch that this pipeline stage needs, on its device; None for the others."""
+    """Return a padded micro-batch's inputs on this stage's device; an input that the stage does not need is None."""
     tokens = microbatch["response_tokens"].to(current_device(), non_blocking=True)
     attention_mask, position_ids = attention_inputs(policy, tokens)
     is_first, is_last = parallel_state.is_pipeline_first_stage(), parallel_state.is_pipeline_last_stage()
@@ -82,13 +85,20 @@ def stage_inputs(policy: PipelineModel, microbatch: dict) -> dict[str, Any]:
 
 
 def forward_padded(policy: PipelineModel, chunk: Callable, inputs: dict[str, Any]) -> torch.Tensor:
-    """The output for `stage_inputs`: vocab-parallel logits [B, S, V / TP] on the last stage, else hidden states."""
+    """Run a model chunk's forward pass on the padded `inputs` from `stage_inputs`, and return its output.
+
+    The output is vocab-parallel logits [B, S, V / TP] on the last pipeline stage, and hidden states on the others.
+    """
     output = chunk(inputs["response_tokens"], inputs["position_ids"], inputs["attention_mask"], labels=None)
     return _for_next_stage(policy, output)
 
 
 def forward_packed(policy: PipelineModel, chunk: torch.nn.Module, pack: Pack) -> torch.Tensor:
-    """The log-probabilities of the pack's loss tokens, float32 [R], on the last stage; else hidden states."""
+    """Run a model chunk's forward pass on a pack, and return its output.
+
+    The output is the log-probabilities of the pack's loss tokens, float32 [R], on the last pipeline stage, and hidden
+    states on the others.
+    """
     return _for_next_stage(policy, packed_forward(chunk, pack))
 
 
@@ -97,21 +107,22 @@ def _for_next_stage(policy: PipelineModel, output: torch.Tensor) -> torch.Tensor
 
 
 def target_logprobs(policy: PipelineModel, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
-    """The log-probability of each token but the first, [B, S - 1], given the logits of `forward_padded`."""
+    """Return the log-probability of each token but the first, [B, S - 1], from vocab-parallel logits."""
     logits = without_padding(logits, policy.cfg.get("unpadded_vocab_size"))
     return from_parallel_logits_to_logprobs(logits, tokens, higher_stability=True)
 
 
 def is_loss_per_micro_batch(policy: PipelineModel) -> bool:
-    """Whether each micro-batch has its own mean, so that sequences must stay in their micro-batches."""
+    """Return whether the loss is averaged within each micro-batch, so that no sequence may change its micro-batch."""
     return policy.cfg.rs.get("loss_normalization") == "micro_batch"
 
 
 class PackedPasses:
-    """A policy's passes over packed rows.
+    """Runs a policy's forward and backward passes with sequence packing.
 
     Attributes:
-        affordable_tokens: of a pack that is known to fit in memory. Short rows fill it, unless a size is configured.
+        affordable_tokens: a pack size that is known to fit in memory. Short rows are packed up to this size, unless
+            a size is configured.
     """
 
     def __init__(self, policy: PipelineModel, settings: TrainingSettings):
@@ -126,7 +137,7 @@ class PackedPasses:
         self._may_be_reducing = False
 
     def is_enabled(self) -> bool:
-        """Whether to pack instead of padding. Warns once if packing is configured but not supported."""
+        """Return whether to pack rows instead of padding them. Warn once if packing is configured but not supported."""
         if not self.settings.packing:
             return False
         if (reason := self._unsupported_feature()) is not None:
@@ -148,11 +159,14 @@ class PackedPasses:
         forward_only: bool,
         **options: Any,
     ) -> list[tuple[Pack, Any]]:
-        """As `run_schedule`, with each result beside its pack. Collective over the job.
+        """Pack the rows, run the packs through the pipeline schedule, and return each pack with its loss report.
+
+        The list is empty on all stages but the last. After an out-of-memory error, the pass is repeated with smaller
+        packs where that is possible. Collective over the job.
 
         Args:
-            width: of the rows, if they were padded.
-            step_for: the pipeline step for a number of packs.
+            width: the length that the rows would have if they were padded.
+            step_for: returns the pipeline step function for a number of packs.
 
         Raises:
             OutOfMemoryOnAllRanks: if the longest row does not fit on its own, and the replicas can agree on that.
@@ -190,11 +204,14 @@ class PackedPasses:
         return results
 
     def _can_halve(self) -> bool:
-        """Whether a pack of the failed attempt had several rows."""
+        """Return whether smaller packs are possible: a failed pack had several rows, and rows may change their pack."""
         return not is_loss_per_micro_batch(self._policy) and any(pack.num_rows > 1 for pack in self._packs)
 
     def _watched(self, step: Callable, forward_only: bool) -> Callable:
-        """Notes when a collective may have started, after which the attempt cannot be repeated on this rank alone."""
+        """Return `step`, wrapped so that it records when the gradient reduction over replicas may have started.
+
+        After that point, the attempt cannot be repeated on this rank alone.
+        """
         config = get_model_config(self._policy.get_model_module_list()[0])
         if forward_only or parallel_state.get_data_parallel_world_size() == 1:
             return step
@@ -215,7 +232,9 @@ class PackedPasses:
         return watched_step
 
     def pack(self, rows: Rows, width: int, num_microbatches: int) -> list[Pack]:
-        """Pack rows that would be `width` tokens wide; with a loss per micro-batch, each keeps its micro-batch.
+        """Return the packs for rows whose padded length would be `width`.
+
+        With a loss per micro-batch, each row stays in its micro-batch.
 
         With pipeline stages there are `num_microbatches` packs, unless a pack size is configured.
         """
@@ -250,7 +269,10 @@ class PackedPasses:
         return packs
 
     def _max_tokens(self, width: int) -> int:
-        """As configured, else the size of a padded micro-batch of this width, or twice that if all layers are fused.
+        """Return the maximum number of tokens in a pack.
+
+        It is the configured size, if there is one. Otherwise it is the size of a padded micro-batch of this width,
+        doubled if fused layers halve the memory per token, and at least `affordable_tokens`.
 
         With fused layers a token in a pack takes about half of the memory of a padded one, or less if the latter had
         unfused attention or all logits (benchmarks/train_step.py). The layers' own modules save as much per token as

@@ -7,14 +7,14 @@ import torch
 
 
 class ReferenceWeights:
-    """A host copy of the parameters that require gradients, as they are now. With LoRA, these are only the adapters."""
+    """A host copy of the trainable parameters, taken at construction. With LoRA, these are only the adapters."""
 
     def __init__(self, parameters: Iterable[torch.nn.Parameter]):
         self._copies = [(each, each.detach().to("cpu", copy=True)) for each in parameters if each.requires_grad]
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
-        """Context manager in which the parameters have the copied values. On a GPU, it holds both sets of weights.
+        """Give the parameters their reference values within the block. Meanwhile, a GPU holds both sets of weights.
 
         The parameters' own memory is not written, so optimizer buffers and CUDA graphs that point into it stay valid.
         """

@@ -26,10 +26,10 @@ from nemo_aligner.tensors import round_up
 
 @torch.no_grad()
 def response_logprobs(policy: PipelineModel, packed: PackedPasses, rollouts: Sequence[Rollout]) -> list[float]:
-    """Of each rollout, the sum over the model's own tokens, in nats, at temperature 1 and without dropout.
+    """Return each rollout's log-probability: the sum over the model's own tokens, in nats.
 
-    Collective over the job, each replica with its own rollouts, and outside `prepare_for_inference`. A forward pass
-    has no more tokens than one of training.
+    It is computed at temperature 1 and without dropout. Collective over the job, each replica with its own rollouts;
+    call it outside `prepare_for_inference`. A forward pass has no more tokens than a forward pass in training.
     """
     replicas, size = parallel_state.get_data_parallel_group(), policy.cfg.micro_batch_size
     # Replicas that share experts need as many passes, and virtual stages a multiple of those of a training step.
@@ -51,7 +51,8 @@ def response_logprobs(policy: PipelineModel, packed: PackedPasses, rollouts: Seq
 
 
 def _of_packs(policy: PipelineModel, packed: PackedPasses, rows: list[Rollout], width: int) -> torch.Tensor:
-    """float64 [rows], valid on the last stage. A token's weight in its pack is the number of its row, from 1."""
+    """Return each row's summed log-probability from packed passes, float64 [rows], valid on the last stage."""
+    # A token's weight in its pack is the number of its row, from 1, so that the sums can be split by row.
     numbered = [(each.tokens, each.loss_mask() * number) for number, each in enumerate(rows, start=1)]
 
     def forward(pack: Pack, chunk: torch.nn.Module) -> torch.Tensor:
@@ -66,7 +67,7 @@ def _of_packs(policy: PipelineModel, packed: PackedPasses, rows: list[Rollout], 
 
 
 def _of_padded_rows(policy: PipelineModel, rows: list[Rollout], width: int) -> torch.Tensor:
-    """As `_of_packs`."""
+    """Return each row's summed log-probability from padded passes, float64 [rows], valid on the last stage."""
     batch, size = RolloutBatch(rows, policy.tokenizer.eos_id, width), policy.cfg.micro_batch_size
     parts = zip(batch["response_tokens"].split(size), batch["mask"].split(size), strict=True)
 
@@ -85,7 +86,7 @@ def _of_padded_rows(policy: PipelineModel, rows: list[Rollout], width: int) -> t
 
 
 def _pipeline_step(forward: Callable[[Any, torch.nn.Module], torch.Tensor]) -> Callable:
-    """A step whose result on the last stage is what `forward` returns for the micro-batch."""
+    """Return a pipeline step function whose result on the last stage is what `forward` returns for the micro-batch."""
 
     def step(data_iterator: Iterator, chunk: torch.nn.Module) -> tuple[torch.Tensor, Callable]:
         return forward(next(data_iterator), chunk), lambda result, non_loss_data: result
