@@ -1,4 +1,4 @@
-"""Apex's `DistributedFusedAdam`, which shards its state and reduces gradients bucket by bucket."""
+"""Support for Apex's `DistributedFusedAdam`, which shards its state and reduces gradients bucket by bucket."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -15,14 +15,17 @@ SHARDS = ("params_shard", "param_remainders_shard", "exp_avg_shard", "exp_avg_sq
 
 
 class ApexOptimizer(PlainOptimizer):
-    """`distributed_fused_adam`."""
+    """Gradient reduction, clipping and state access for the optimizer `distributed_fused_adam`."""
 
     def sync_funcs(self) -> SyncFuncs:
         no_sync = partial(self.optimizer.no_sync, greedy_grad_copy=self.model.megatron_amp_O2)
         return SyncFuncs(no_sync, self.model.reduce_overlap_gradients, self.model.sync_overlap_parameters)
 
     def prepare_for_backward(self) -> None:
-        """Access the embedding weights in Python, which gathers them; torch passes them to C++ without that."""
+        """Trigger the all-gather of the embedding weights by accessing them in Python.
+
+        torch passes these weights to C++ without such an access.
+        """
         for module in self.model.get_model_module_list():
             if hasattr(module, "embedding"):
                 for parameter in module.embedding.parameters():
@@ -40,7 +43,7 @@ class ApexOptimizer(PlainOptimizer):
         self.optimizer.param_sync()
 
     def clip_gradients(self, clip_val: float) -> float:
-        # it keeps this norm, and would take that of all its parameters otherwise
+        # Apex caches this norm for clipping; otherwise it would take the norm over all its parameters.
         self.optimizer.grad_norm(parameters=[x for x in self.optimizer.parameters() if is_counted_here(x)])
         return float(self.optimizer.clip_grad_norm(clip_val))
 
@@ -96,6 +99,6 @@ def _step_bucket_by_bucket(optimizer: Any, offload: OptimizerOffload) -> None:
 
 
 def _tensors_of(bucket: Any) -> Iterator[torch.Tensor]:
-    """This rank's part of a bucket."""
+    """Return an iterator over this rank's shards of a bucket's master weights and Adam moments."""
     shards = (getattr(bucket, name) for name in SHARDS)
     return (shard for shard in shards if shard is not None)

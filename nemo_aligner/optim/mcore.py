@@ -1,4 +1,4 @@
-"""megatron-core's distributed optimizer, which shards its state and reduces gradients itself."""
+"""Support for megatron-core's distributed optimizer, which shards its state and reduces gradients itself."""
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -19,7 +19,7 @@ _PART_SIZE = 1 << 26  # parameters; a larger tensor is a part of its own
 
 
 class McoreOptimizer(PlainOptimizer):
-    """`mcore_distributed_optim`."""
+    """Gradient reduction, clipping and state access for the optimizer `mcore_distributed_optim`."""
 
     def sync_funcs(self) -> SyncFuncs:
         chunks, optim_cfg = self.model.model, self.model.cfg.optim
@@ -45,7 +45,7 @@ class McoreOptimizer(PlainOptimizer):
             chunk.zero_grad_buffer()
 
     def reduce_gradients(self) -> None:
-        """Nothing is left to do: the schedule has called `finalize_model_grads`."""
+        """Do nothing, since the pipeline schedule has already reduced the gradients in `finalize_model_grads`."""
 
     def finish_param_sync(self) -> None:
         for chunk in self.model.model:
@@ -54,7 +54,10 @@ class McoreOptimizer(PlainOptimizer):
                 bucket_group.finish_param_sync(skip_next_bucket_dispatch=True)
 
     def clip_gradients(self, clip_val: float) -> float:
-        """The norm is over each data-parallel rank's shard of the reduced gradients; the whole buffers are scaled."""
+        """Scale the gradients so that their global 2-norm is at most `clip_val`, and return the norm before clipping.
+
+        The norm is summed over each data-parallel rank's shard of the reduced gradients; the whole buffers are scaled.
+        """
         self.optimizer.mcore_optimizer.prepare_grads()
         gradients = [x for each in self.optimizer.distributed_optimizers for x in each.get_main_grads_for_grad_norm()]
         norm = norm_over_ranks(gradients, torch.distributed.group.WORLD).item()
@@ -80,7 +83,10 @@ class McoreOptimizer(PlainOptimizer):
 
     @contextmanager
     def being_built(self, streams_state: bool) -> Iterator[None]:
-        """Master weights that are to leave the GPU are created in the memory of the gradients, which is as large."""
+        """Free the GPU gradient buffers within the block if `streams_state`, and reallocate them as zeros afterwards.
+
+        Master weights that are to leave the GPU are then created in the memory of the gradients, which is as large.
+        """
         buffers = [each for chunk in self.model.model for each in chunk.buffers + chunk.expert_parallel_buffers]
         gradients = [buffer.grad_data for buffer in buffers if streams_state and buffer.grad_data.is_cuda]
         for gradient in gradients:
@@ -93,7 +99,12 @@ class McoreOptimizer(PlainOptimizer):
             gradient.zero_()
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
-        """It always steps part by part: torch's Adam makes temporary tensors as large as all that it steps at once."""
+        """Finish a new optimizer: create its moments, make it step in parts, and let checkpoints use offloaded state.
+
+        It always steps part by part, because torch's Adam makes temporary tensors as large as all that it steps at
+        once. Biases and norms are exempted from weight decay, and gradient accumulation fusion is switched on where it
+        is safe.
+        """
         for distributed in self.optimizer.distributed_optimizers:
             # Megatron's scheduler, which NeMo does not use, would exempt biases and norms from weight decay
             for group in distributed.optimizer.param_groups:
@@ -111,7 +122,10 @@ class McoreOptimizer(PlainOptimizer):
 
 
 def _accumulate_in_products(chunks: list[torch.nn.Module]) -> None:
-    """Switch on `gradient_accumulation_fusion`, which archives have off, as it needs such an optimizer's buffers."""
+    """Switch on `gradient_accumulation_fusion` in all modules and their configs.
+
+    Model archives have it off, because it needs the gradient buffers of a distributed optimizer.
+    """
     for module in (module for chunk in chunks for module in chunk.modules()):
         for owner in (module, getattr(module, "config", module)):
             if hasattr(owner, "gradient_accumulation_fusion"):
@@ -119,7 +133,7 @@ def _accumulate_in_products(chunks: list[torch.nn.Module]) -> None:
 
 
 def _save_and_restore_where_it_is(wrapper: Any, offload: OptimizerOffload) -> None:
-    """Have checkpoints read and write the host's copy of a state that is offloaded."""
+    """Patch the optimizer's save and load methods so that checkpoints read and write offloaded state on the host."""
     describe = wrapper.sharded_state_dict
 
     def sharded_state_dict(*args: Any, **kwargs: Any) -> dict:
@@ -138,13 +152,20 @@ def _save_and_restore_where_it_is(wrapper: Any, offload: OptimizerOffload) -> No
 
 
 def _load_groups(adam: torch.optim.Optimizer, state_dict: dict) -> None:
-    """megatron-core hands its Adam the state that this has, and fills it later. Adam might make copies of it."""
+    """Load only the settings of the parameter groups from `state_dict`, and leave Adam's state tensors alone.
+
+    This replaces Adam's `load_state_dict`, which might copy the tensors. megatron-core passes in the state that Adam
+    already has, and fills it later.
+    """
     saved = zip(adam.param_groups, state_dict["param_groups"], strict=True)
     adam.param_groups = [{**group, **settings, "params": group["params"]} for group, settings in saved]
 
 
 def _finish_grad_sync(chunks: list, num_tokens: torch.Tensor | None = None) -> None:
-    """`finalize_model_grads` for adapters, without the all-reduce of tied embeddings' gradients, which are frozen."""
+    """Finish each model chunk's gradient reduction over the data-parallel ranks.
+
+    With LoRA this replaces `finalize_model_grads`, which would also all-reduce gradients of the frozen tied embeddings.
+    """
     for chunk in chunks:
         chunk.finish_grad_sync()
 
@@ -158,7 +179,11 @@ class _Shard(NamedTuple):
 
 
 def _create_moments(adam: torch.optim.Optimizer, part: list[_Shard]) -> None:
-    """The first step would; but a checkpoint may be written before, and the offload needs the state's size up front."""
+    """Create Adam's moments, as zeros, for the shards in `part`.
+
+    The first step would create them, but a checkpoint may be written earlier, and offloading needs the state's size up
+    front.
+    """
     for _, main, _ in part:
         state = adam.state[main]
         state["exp_avg"], state["exp_avg_sq"] = main.new_zeros(main.shape), main.new_zeros(main.shape)
@@ -167,7 +192,7 @@ def _create_moments(adam: torch.optim.Optimizer, part: list[_Shard]) -> None:
 
 
 def _step_in_parts(distributed: Any, offload: OptimizerOffload) -> None:
-    """Have a `DistributedOptimizer` step part by part, offloaded ones on their way through the GPU."""
+    """Patch a `DistributedOptimizer` to step one part at a time, streaming offloaded parts through the GPU."""
     adam, parts = distributed.optimizer, list(_parts(distributed))
     step_all = adam.step
     # Apex's and Transformer Engine's Adam count the steps of a group, torch's those of a parameter

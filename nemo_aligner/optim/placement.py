@@ -1,4 +1,4 @@
-"""Where a policy's optimizer state is: on the GPU, on the host, or on its way back."""
+"""Moves a policy's optimizer state between the GPU and the host, and tracks where it is."""
 
 import contextlib
 from collections.abc import Iterator
@@ -79,7 +79,10 @@ class StatePlacement:
 
     @contextlib.contextmanager
     def building_optimizer(self) -> Iterator[None]:
-        """Context manager in which the model builds its optimizer. A streamed state may be created on the host."""
+        """Prepare for the model to build its optimizer within the block, and finish the new optimizer afterwards.
+
+        A streamed state may be created on the host.
+        """
         with optimizer_of(self._model).being_built(self.is_streamed):
             yield
             optimizer_of(self._model).complete(self.copies, self.is_streamed)

@@ -1,4 +1,4 @@
-"""An optimizer of torch's kind, which leaves the reduction of gradients over ranks to its caller."""
+"""Support for ordinary torch optimizers, which leave the reduction of gradients over ranks to their caller."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -17,7 +17,7 @@ _Sync = Callable | Sequence[Callable] | None
 
 
 class SyncFuncs(NamedTuple):
-    """What the pipeline schedule calls around its micro-batches, as megatron-core's `ModelParallelConfig` has it."""
+    """The synchronization hooks of `ModelParallelConfig` that megatron-core's schedule calls around micro-batches."""
 
     no_sync: _Sync = None
     grad_sync: _Sync = None
@@ -26,9 +26,11 @@ class SyncFuncs(NamedTuple):
 
 
 class PlainOptimizer:
-    """The optimizer of a Lightning model, each rank with the whole state: `adamw`, `fused_adam`, or another.
+    """Gradient reduction, clipping and state access for an unsharded optimizer, such as `adamw` or `fused_adam`.
 
-    With `megatron_amp_O2` it is inside NeMo's `MainParamsOptimizerWrapper`.
+    The optimizer belongs to a Lightning model, and each rank has its whole state.
+
+    With `megatron_amp_O2` the optimizer is inside NeMo's `MainParamsOptimizerWrapper`.
     """
 
     def __init__(self, model: Any):
@@ -39,7 +41,7 @@ class PlainOptimizer:
         return self.model._optimizer
 
     def sync_funcs(self) -> SyncFuncs:
-        """For a pass with a backward pass.
+        """Return the synchronization hooks that the pipeline schedule needs for a forward and backward pass.
 
         Gradients are reduced during or after the last micro-batch, never earlier, because replicas may have different
         numbers of micro-batches.
@@ -77,7 +79,10 @@ class PlainOptimizer:
         return norm.item()
 
     def state_tensors(self) -> Iterator[torch.Tensor]:
-        """The moments and master weights that can leave the GPU, which have their own storage."""
+        """Return an iterator over the moments and master weights that can be offloaded; this optimizer has none.
+
+        A subclass yields only tensors that have their own storage.
+        """
         return iter(())
 
     def dither(self, seed: int) -> None:
@@ -88,14 +93,16 @@ class PlainOptimizer:
                 dither_(master, weight, seed)
 
     def being_built(self, streams_state: bool) -> AbstractContextManager:
-        """Context manager in which it is created, and then `complete`d."""
+        """Return the context manager in which the optimizer is created and completed; here it does nothing."""
         return nullcontext()
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
-        """Finish a new optimizer. If it `streams_state`, its step has what is on the host pass through the GPU.
+        """Finish setting up a new optimizer; this base class only rejects `streams_state`.
+
+        With `streams_state`, a subclass makes the step stream the offloaded state through the GPU.
 
         Raises:
-            ValueError: this one cannot.
+            ValueError: with `streams_state`, which needs a distributed optimizer.
         """
         if streams_state:
             raise ValueError(
@@ -107,11 +114,15 @@ class PlainOptimizer:
         return (self.optimizer if self.model.megatron_amp_O2 else self.model).get_parameters_with_grad()
 
     def _reduces_in_backward(self) -> bool:
-        """Whether NeMo's wrapper reduces each gradient as soon as the backward pass produces it."""
+        """Return whether NeMo's wrapper reduces each gradient as soon as the backward pass produces it."""
         return getattr(self.optimizer, "async_master_grads_allreudce", False)  # NeMo's name
 
     def _reduce_partial_gradients(self) -> None:
-        """Each rank has the gradient of its part of the sequence for all norms, or of its heads for theirs."""
+        """All-reduce over tensor-parallel ranks the gradients of norm layers, if each rank has only a part of them.
+
+        With sequence parallelism, a rank has the gradient of its part of the sequence for all norms. With QK norms, it
+        has the gradient of its own heads.
+        """
         cfg = self.model.cfg
         is_partial = cfg.get("sequence_parallel") or cfg.get("qk_layernorm")
         if parallel_state.get_tensor_model_parallel_world_size() > 1 and is_partial:
@@ -130,7 +141,11 @@ def _ranks_of_one_model() -> torch.distributed.ProcessGroup:
 
 
 def _average_with_parallel_experts(parameters: list[torch.Tensor]) -> None:
-    """The mean of the replicas' gradients. An expert's already has the tokens of those that share the experts."""
+    """Average the parameters' gradients over the replicas, in place, under expert parallelism.
+
+    An expert's gradient already includes the tokens of the replicas in its expert-parallel group, so it is summed only
+    over the ranks that hold the same expert.
+    """
     replicas = parallel_state.get_data_parallel_group()
     with_same_experts = parallel_state.get_data_modulo_expert_parallel_group()
     for parameter in parameters:
@@ -139,14 +154,14 @@ def _average_with_parallel_experts(parameters: list[torch.Tensor]) -> None:
 
 
 def is_counted_here(parameter: torch.Tensor) -> bool:
-    """Whether this rank adds the parameter to a norm over all ranks; others have copies of it."""
+    """Return whether this rank counts the parameter in the global gradient norm, so that copies count only once."""
     if parallel_state.get_expert_model_parallel_rank() > 0 and not is_of_parallel_expert(parameter):
         return False
     return not getattr(parameter, "shared", False) and param_is_not_tensor_parallel_duplicate(parameter)
 
 
 def norm_over_ranks(gradients: list[torch.Tensor], group: torch.distributed.ProcessGroup) -> torch.Tensor:
-    """2-norm (fp32 scalar) over the ranks of `group`; each gradient must be passed on exactly one rank."""
+    """Return the gradients' 2-norm (fp32 scalar) over the ranks of `group`; pass each gradient on exactly one rank."""
     squared = torch.nn.utils.get_total_norm(gradients).float().square().to(torch.cuda.current_device())
     torch.distributed.all_reduce(squared, group=group)
     return squared.sqrt()

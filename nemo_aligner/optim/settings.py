@@ -1,4 +1,4 @@
-"""What the names under `model.optim.name` stand for."""
+"""The properties of the optimizers that `model.optim.name` can name, and the check for stochastic rounding."""
 
 from dataclasses import dataclass
 
@@ -9,9 +9,10 @@ from nemo_aligner.precision import O2, ROUNDING, is_bf16
 
 @dataclass(frozen=True)
 class OptimizerKind:
-    """
+    """What an optimizer requires, and how it stores its state.
+
     Attributes:
-        is_distributed: replicas share its state, which can leave the GPU. The class of each is in this folder.
+        is_distributed: its state is sharded over replicas, and can be offloaded. Each has a class in this folder.
         needs_apex: Apex has to be installed.
         stores_remainders: in bf16, its master weights are the 16 bits that the weights lack.
         saves_from_host: its state is created, saved and restored without all of it being on the GPU.
@@ -31,7 +32,7 @@ OF_MEGATRON = {
 
 
 def kind_of(name: str) -> OptimizerKind:
-    """Others that NeMo knows are of torch's kind."""
+    """Return the properties of the optimizer with this name; any unlisted name counts as a plain torch optimizer."""
     return OF_MEGATRON.get(name, OptimizerKind())
 
 
@@ -44,6 +45,6 @@ def rounding_obstacle(precision: object, has_master_weights: bool | None) -> str
 
 
 def check_rounding(rounding: object, precision: object, has_master_weights: bool | None) -> None:
-    """Raise ConfigError if `model.rs.rounding` is stochastic although there is a `rounding_obstacle`."""
+    """Raise ConfigError if `model.rs.rounding` is stochastic, but training is in bf16 without master weights."""
     if rounding == "stochastic" and (obstacle := rounding_obstacle(precision, has_master_weights)):
         raise ConfigError(f"{assigned(ROUNDING, rounding)} needs {obstacle}; or set {assigned(ROUNDING, 'nearest')}")

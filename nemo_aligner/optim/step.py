@@ -1,4 +1,4 @@
-"""One optimizer step."""
+"""Runs one optimizer step: the forward and backward pass, gradient clipping and the weight update."""
 
 import contextlib
 from collections.abc import Callable, Mapping
