@@ -6,12 +6,12 @@ from nemo_aligner.rollout import Rollout
 
 
 def advantages(pass_rate: float) -> tuple[float, float]:
-    """The weights of a correct and of a wrong response to a prompt."""
+    """Return MaxRL's loss weights for a correct and for a wrong response to a prompt with this pass rate."""
     return (1 - pass_rate) / pass_rate, -1.0
 
 
 def weigh_group(group: Sequence[Rollout], passes: Callable[[Rollout], bool], num_select: int) -> list[Rollout]:
-    """Choose at most `num_select` of one prompt's rollouts and set their `weight`.
+    """Choose at most `num_select` of one prompt's rollouts, set their `weight` by MaxRL's advantages, and return them.
 
     Truncated and empty responses count as wrong, and unscored ones are ignored. A prompt whose responses are all
     correct or all wrong is skipped. If not all fit, correct and wrong responses get half of the places each, as far as

@@ -12,13 +12,13 @@ from nemo_aligner.sampling.retry import Retry
 
 @dataclass(frozen=True)
 class Budget:
-    """`num_samples` for each prompt; with `accept`, as many as it takes until `num_accepted` are accepted.
+    """How many samples each prompt gets: `num_samples`, or with `accept`, samples until `num_accepted` are accepted.
 
     Attributes:
         num_samples: with `accept`, it only sizes the reward's requests.
         accept: is given a prompt's scored rollouts in the order of their numbers, and returns the first
             `num_accepted` that can be trained on.
-        max_samples: of a prompt, with `accept`.
+        max_samples: with `accept`, the most samples that a prompt gets.
         retry: gives some prompts further samples, once all have had theirs.
     """
 
@@ -50,9 +50,9 @@ class PromptGroup:
     that one would choose after sampling all of them; accepting the first ones to finish would favor short responses.
 
     Attributes:
-        rollouts: those that have ended, in the order in which they did.
-        accepted: so far, by number. Empty unless the budget is adaptive.
-        limit: the most samples that it gets.
+        rollouts: the rollouts that have ended, in the order in which they did.
+        accepted: the rollouts accepted so far, ordered by number. Empty unless the budget is adaptive.
+        limit: the most samples that the prompt gets.
     """
 
     def __init__(self, prompt: Prompt, budget: Budget):
@@ -63,7 +63,7 @@ class PromptGroup:
         self._decided: list[int] = []  # the numbers of those that are accepted or rejected
 
     def need(self) -> Need:
-        """A queue of the missing samples, for a source to start them from."""
+        """Return a new queue of the prompt's missing samples, for a source to start them from."""
         budget, known = self._budget, [each.number for each in self.rollouts]
         if not budget.is_adaptive:
             return Need(self.limit, self.limit, known)
@@ -72,7 +72,10 @@ class PromptGroup:
         return Need(budget.num_accepted, limit, known, self._decided)
 
     def decide(self, rollouts: Collection[Rollout]) -> Judgement:
-        """Update the acceptance of an adaptive budget. A rollout without a reward is rejected."""
+        """Add newly scored rollouts, update `accepted`, and return the decision for the prompt's sampling queue.
+
+        The budget must be adaptive. A rollout without a reward is rejected.
+        """
         assert self._budget.accept is not None
         for rollout in rollouts:
             if rollout.reward is not None:
@@ -86,7 +89,7 @@ class PromptGroup:
         return self._budget.is_adaptive and len(self.accepted) == self._budget.num_accepted
 
     def is_needed(self, rollout: Rollout) -> bool:
-        """Whether it may still be trained on."""
+        """Return whether the rollout may still be trained on, that is, whether it is not surplus."""
         return self._first_surplus is None or rollout.number < self._first_surplus
 
     @property

@@ -25,7 +25,10 @@ class FirstEstimate:
         self._seconds, self._num_tokens, self._is_over = 0.0, 0, False
 
     def observe(self, num_tokens: int, is_first_step: bool) -> None:
-        """Count an engine step. The first of a phase only starts the clock: it prefills prompts and loads kernels."""
+        """Record an engine step of `num_tokens` tokens, and print the estimate once enough time has been measured.
+
+        The first step of a phase only starts the clock, because it prefills prompts and loads kernels.
+        """
         now = time.monotonic()
         if not is_first_step and self._last_step is not None:
             self._seconds += now - self._last_step

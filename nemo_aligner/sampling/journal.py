@@ -30,7 +30,7 @@ def digest_of_text(text: str) -> str:
 
 
 class Entry(NamedTuple):
-    """Either the line or the scores of a rollout."""
+    """One journal entry for a rollout: either its response line or its scores."""
 
     key: Key
     line: dict[str, Any] | None = None
@@ -39,7 +39,9 @@ class Entry(NamedTuple):
 
 
 class Journal:
-    """Written by one process at a time. What has been added survives a kill.
+    """An append-only file of responses and their scores.
+
+    Only one process may write at a time. What has been added survives a kill of the process.
 
     Args:
         reward: its `repr` identifies the reward; the scores of any other are ignored.
@@ -53,7 +55,7 @@ class Journal:
         self._file: io.BufferedWriter | None = None
 
     def read(self) -> Iterator[Entry]:
-        """In the order of writing."""
+        """Yield the saved responses and the current reward's scores, in the order in which they were written."""
         for event in self._events():
             if (line := event.get("response")) is not None:
                 yield Entry((line["prompt_index"], line["number"]), line)
@@ -63,11 +65,11 @@ class Journal:
                     yield Entry((prompt, number), None, fields, judged_reasoning)
 
     def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
-        """The prompt index, rollout number and fields of each score, whichever reward gave it."""
+        """Return an iterator over each score's prompt index, rollout number and fields, whichever reward gave it."""
         return (score for event in self._events() for score in event.get("rewards", ()))
 
     def num_discarded(self) -> int:
-        """How many rollouts have a score of another reward, and none of this one."""
+        """Return how many rollouts have a score from another reward, and none from the current reward."""
         own, others = set[Key](), set[Key]()
         for event in self._events():
             keys = ((prompt, number) for prompt, number, fields in event.get("rewards", ()))
@@ -86,7 +88,7 @@ class Journal:
         return by in self._same_rewards or (FORMAT_KEY not in event and by == self._reward_in_0_4)
 
     def saved(self) -> dict[Key, SavedRollout]:
-        """The newest line of each rollout, with its scores if it has any."""
+        """Return each rollout's newest line and its scores, if it has any, by prompt index and rollout number."""
         saved: dict[Key, SavedRollout] = {}
         for key, new_line, scores, judged_reasoning in self.read():
             line = new_line or saved[key].line
@@ -95,7 +97,7 @@ class Journal:
         return saved
 
     def settings(self) -> dict[str, Any]:
-        """What `add_settings` wrote at the start of the file."""
+        """Return the settings that `add_settings` wrote in the file's first line."""
         with open(self.path, "rb") as file:
             return json.loads(file.readline())["settings"]
 
@@ -109,11 +111,11 @@ class Journal:
         self.add_scores([(each.prompt.index, each.number, each.score_fields()) for each in rollouts])
 
     def add_scores(self, scores: Sequence[tuple[int, int, dict[str, Any]]]) -> None:
-        """`scores`: of each rollout, its prompt's index, its number and its `score_fields`."""
+        """Append scores of the current reward. Each is a prompt index, a rollout number and `score_fields`."""
         self._append([{"rewards": scores, "by": self._reward}] if scores else [])
 
     def close(self) -> None:
-        """Sync the file to disk."""
+        """Sync the file to disk and close it, if it is open."""
         if self._file is not None:
             with self._file as file:
                 self._file = None

@@ -15,7 +15,7 @@ _FIELDS = ("response", "is_end", "is_empty", "reward", "parts", "details", "numb
 
 
 def read_legacy(path: Path) -> tuple[dict[str, Any], dict[Key, SavedRollout]]:
-    """The settings that the file was made with, and its rollouts as `Journal.saved` returns them."""
+    """Return the settings that a legacy file was made with, and its rollouts by prompt index and rollout number."""
     stored = torch.load(path, weights_only=True)
     if "rollout_batches" in stored:  # of version 0.1.0
         saved = [_as_saved(rollout) for columns in stored["rollout_batches"] for rollout in _from_columns(columns)]
@@ -36,7 +36,10 @@ def _from_fields(fields: dict[str, Any]) -> SavedRollout:
 
 
 def _from_columns(columns: dict[str, Any]) -> list[Rollout]:
-    """The rollouts of a padded micro-batch, in which a finished response was untrainable if it was empty."""
+    """Return the rollouts of a padded micro-batch that version 0.1.0 saved, with `number` and `is_empty` restored.
+
+    In that format, an empty response is a finished response that is marked untrainable.
+    """
     rollouts, num_before = list(RolloutBatch.of(columns).rollouts), Counter[int]()
     for rollout, is_trainable in zip(rollouts, columns["is_fit"].tolist(), strict=True):
         rollout.number = num_before[rollout.prompt.index]

@@ -1,4 +1,4 @@
-"""Which prompts of a step get further samples, because their first ones have no good response to train on.
+"""Chooses the prompts of a step that get further samples, because their first samples have none worth training on.
 
 An answer that is never sampled is never reinforced. Once a model prefers one label, it gives that label in all of a few
 samples, and would never recover the others. Reasoning is not retried, even if it is brief and repeats itself: further
@@ -25,10 +25,11 @@ _TOP_K = 16  # at a high temperature, the rest of a large vocabulary would take 
 
 @dataclass(frozen=True)
 class Retry:
-    """A prompt is retried if it is unsolved, and its responses are short, or a few that other prompts get too.
+    """The rule that decides which prompts get further samples.
 
-    With a threshold, it is unsolved if fewer than `num_wanted` responses are accepted. Without one, see
-    `StepRewards.unsolved`.
+    A prompt is retried if it is unsolved and its responses are short. If another prompt got one of these responses too,
+    duplicates count as 0 tokens. With a threshold, a prompt is unsolved if fewer than `num_wanted` responses are
+    accepted. Without one, `StepRewards.unsolved` decides.
 
     Attributes:
         exploring: context manager in which the source samples with `exploring_params`.
@@ -40,12 +41,15 @@ class Retry:
     exploring: Callable[[], AbstractContextManager[object]] = nullcontext
 
     def is_cheap(self, group: Sequence[Rollout]) -> bool:
-        """Whether the distinct ones of these responses to one prompt have few tokens. Every retry requires that."""
+        """Return whether a prompt's responses are short enough on average to retry, counting duplicates as 0 tokens.
+
+        Every retry requires this. A stand-in prompt is never cheap.
+        """
         num_tokens = sum(each.num_sampled for each in without_repetitions(group))
         return not group[0].prompt.is_stand_in and num_tokens <= self._max_tokens * len(group)
 
     def choose(self, groups: Collection[Sequence[Rollout]]) -> list[Sequence[Rollout]]:
-        """Those of this replica's scored groups that are retried. Collective over the data-parallel group."""
+        """Return the groups to retry among this replica's scored groups. Collective over the data-parallel group."""
         if self.acceptance is not None:
             passes = self.acceptance.passes
             unsolved = [of for of in groups if sum(each.is_fit and passes(each) for each in of) < self.num_wanted]
@@ -66,19 +70,28 @@ class Retry:
 
 
 def is_stuck(group: Sequence[Rollout]) -> bool:
-    """Whether the model is so sure of its responses to a prompt that more at the same temperature would repeat them."""
+    """Return whether at least half of a prompt's responses are duplicates.
+
+    The model is then so sure that more samples at the same temperature would repeat them.
+    """
     return 2 * len(without_repetitions(group)) <= len(group)
 
 
 def exploring_params(own: SamplingParams, settings: RetrySettings) -> dict[str, object]:
-    """The changes to the sampling parameters for a prompt that `is_stuck`."""
+    """Return the raised temperature and the limited `top_k` for retrying a prompt whose responses repeat.
+
+    The result is empty if `temperature_factor` is 1.
+    """
     if settings.temperature_factor == 1:
         return {}
     return {"temperature": own.temperature * settings.temperature_factor, "top_k": min(own.top_k or _TOP_K, _TOP_K)}
 
 
 def _shared_responses(groups: Iterable[Sequence[Rollout]]) -> set[bytes]:
-    """Those that several prompts have, as a wordy label does. Collective over the data-parallel group."""
+    """Return the responses, as token bytes, that were sampled for more than one prompt, as a wordy label is.
+
+    Collective over the data-parallel group.
+    """
     own = [response for group in groups for response in _responses(group)]
     return {response for response, count in Counter(chain(*of_all_replicas(own))).items() if count > 1}
 

@@ -1,4 +1,4 @@
-"""Rollouts as the lines of a rollouts file."""
+"""Converts between rollouts and the lines of a rollouts file."""
 
 import json
 import math
@@ -10,13 +10,13 @@ from nemo_aligner.rollout import PART_PREFIX, Prompt, Rollout, shortest_reward
 
 
 def as_line(rollout: Rollout) -> dict[str, Any]:
-    """A rollout that has its completion, with the keys of a run's rollout log."""
+    """Return a rollout as a dict with the keys of a run's rollout log. The rollout must have its completion."""
     place = {"prompt_index": rollout.prompt.index, "number": rollout.number}
     return {**place, **rollout.parsed.as_fields(), **rollout.score_fields(), "record": rollout.prompt.record}
 
 
 def from_line(line: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
-    """The inverse of `as_line`. A missing reward leaves the rollout unscored."""
+    """Return the rollout that a line of a rollouts file describes. A missing reward leaves the rollout unscored."""
     # Our lines from a chat endpoint have the user's message as their prompt; other tools store the rendered chat.
     last = prompt.record["messages"][-1].get("content") if prompt.record.get("messages") else None
     is_message = line.get("prompt_index") is not None and line.get("prompt") == last
@@ -27,7 +27,7 @@ def from_line(line: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
 
 
 def set_scores(rollout: Rollout, fields: Mapping[str, Any]) -> None:
-    """The inverse of `Rollout.score_fields`."""
+    """Set the rollout's reward, reward parts and details from stored `score_fields`. A null reward becomes NaN."""
     rollout.reward, rollout.details = _or_nan(fields["reward"]), fields.get("details") or {}
     named = (name for name in fields if name.startswith(PART_PREFIX))
     rollout.parts = {name.removeprefix(PART_PREFIX): _or_nan(fields[name]) for name in named}
@@ -39,7 +39,10 @@ def with_shortest_rewards(line: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def as_json(line: Mapping) -> str:
-    """One line of JSON Lines; write it with `errors="backslashreplace"`, as texts may have lone surrogates."""
+    """Return `line` as one line of JSON Lines text, with its newline.
+
+    Write it with `errors="backslashreplace"`, as texts may have lone surrogates.
+    """
     return json.dumps(line, ensure_ascii=False) + "\n"
 
 

@@ -24,9 +24,10 @@ from nemo_aligner.sampling.rollout_lines import as_line, from_line, set_scores
 
 @dataclass(frozen=True)
 class SavedRollout:
-    """
+    """A rollout's line in a journal and its scores, from which the rollout can be rebuilt.
+
     Attributes:
-        line: from `text_line` or `token_line`.
+        line: the result of `text_line` or `token_line`.
         scores: its `Rollout.score_fields`, if the current reward has scored it.
     """
 
@@ -34,7 +35,7 @@ class SavedRollout:
     scores: Mapping[str, Any] | None = None
 
     def rollout(self, prompt: Prompt) -> Rollout:
-        """Without its environment."""
+        """Rebuild and return the rollout for `prompt`, with its scores but without its environment."""
         number = self.line["number"]
         if "tokens" in self.line:
             rollout = _from_tokens(self.line["tokens"], prompt, number)
@@ -45,7 +46,10 @@ class SavedRollout:
         return rollout
 
     def restore(self, prompt: Prompt, environment: Source | None) -> Rollout:
-        """The rollout for a reward; `environment` is the class of which a saved one becomes an instance."""
+        """Rebuild and return the rollout with its saved environment, so that a reward can score it.
+
+        The saved environment becomes an instance of the class that `environment` names.
+        """
         rollout = self.rollout(prompt)
         if self._environment is not None:
             state = environment_from_plain(self._environment, environment)
@@ -53,11 +57,15 @@ class SavedRollout:
         return rollout
 
     def can_be_scored(self, environment: Source | None) -> bool:
-        """False for an episode whose environment cannot be restored."""
+        """Return whether a reward can score the rollout: it has no saved environment, or one that can be restored."""
         return self._environment is None or can_be_restored(self._environment, environment)
 
     def answers(self, prompt: Prompt) -> bool:
-        """Of a token line. The tokens may differ for the same chat, as some chat templates write today's date."""
+        """Return whether this rollout was sampled for `prompt`: the prompt's tokens or its record's content match.
+
+        The line must be from `token_line`. The tokens may differ for the same chat, as some chat templates write
+        today's date.
+        """
         tokens = self.line["tokens"]
         if prompt.tokens.tolist() == tokens["prompt"]:
             return True
@@ -71,12 +79,15 @@ class SavedRollout:
 
 
 def text_line(rollout: Rollout) -> dict[str, Any]:
-    """Of a rollout that has its completion. The prompt's record is left out, as the prompt file has it."""
+    """Return a journal line that stores the rollout as text, with its environment. It must have its completion.
+
+    The prompt's record is left out, as the prompt file has it.
+    """
     return {**as_line(rollout), "record": None, **_environment_field(rollout)}
 
 
 def token_line(rollout: Rollout) -> dict[str, Any]:
-    """Of a rollout from a local model, with all that training needs."""
+    """Return a journal line that stores a local model's rollout as tokens, with all that training needs."""
     prompt, episode = rollout.prompt, rollout.episode
     tokens = {
         "prompt": prompt.tokens.tolist(),
@@ -92,7 +103,10 @@ def token_line(rollout: Rollout) -> dict[str, Any]:
 
 
 def encode_environment(plain: Plain) -> str:
-    """The value of a line's "environment"; attributes are bytes, which JSON cannot hold."""
+    """Return an environment's plain state as base64 text, for the key "environment" of a journal line.
+
+    The state's attributes are bytes, which JSON cannot hold.
+    """
     content = io.BytesIO()
     torch.save(plain, content)
     return base64.b64encode(content.getvalue()).decode()
@@ -105,7 +119,7 @@ def _environment_field(rollout: Rollout) -> dict[str, str]:
 
 
 def _from_tokens(tokens: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
-    """The prompt gets the tokens that were answered."""
+    """Rebuild a rollout from a line's "tokens", and overwrite `prompt.tokens` with the saved prompt's tokens."""
     prompt.tokens = _as_ids(tokens["prompt"])
     rollout = Rollout(prompt, _as_ids(tokens["response"]), tokens["is_end"], tokens["is_empty"], number=number)
     if tokens.get("logprob") is not None:

@@ -10,7 +10,7 @@ from nemo_aligner.settings import Section
 
 @dataclass(frozen=True)
 class AcceptSettings(Section):
-    """`accept`."""
+    """The section `model.rs.accept`: the reward threshold that a response must reach to be trained on."""
 
     at_least: float | None = Field(
         None,
@@ -25,7 +25,7 @@ class AcceptSettings(Section):
 
 @dataclass(frozen=True)
 class RetrySettings(Section):
-    """`retry`."""
+    """The section `model.rs.retry`: further rounds of samples for unsolved prompts."""
 
     rounds: int = Field(
         0,
@@ -49,7 +49,7 @@ class RetrySettings(Section):
 
 @dataclass(frozen=True)
 class SelectionSettings(Section):
-    """`selection`."""
+    """The section `model.rs.selection`: how the responses to train on are chosen."""
 
     distinct: bool = Field(False, description="with top_n_rollouts > 1: deduplicate the responses to a prompt")
     skip_always_solved: bool = Field(

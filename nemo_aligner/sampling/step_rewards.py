@@ -1,4 +1,4 @@
-"""How each prompt's rewards compare with those of the whole step, for runs without a threshold."""
+"""Compares each prompt's rewards with those of the whole step, for runs without a threshold."""
 
 import hashlib
 import math
@@ -14,7 +14,8 @@ from nemo_aligner.rollout import Rollout
 
 @dataclass(frozen=True)
 class StepRewards:
-    """
+    """The rewards of all prompts of a step, over all replicas, from which to tell the prompts to retry or to skip.
+
     Attributes:
         ranges: by a prompt's index, the lowest reward of its responses and the highest of its trainable ones. They are
             inf and -inf where there is none.
@@ -26,19 +27,29 @@ class StepRewards:
 
     @classmethod
     def of(cls, groups: Iterable[Sequence[Rollout]]) -> "StepRewards":
-        """From this replica's rollouts, by prompt. Collective over the data-parallel group."""
+        """Gather the rewards of all replicas. `groups` has this replica's rollouts, one group per prompt.
+
+        Stand-in prompts are left out. Collective over the data-parallel group.
+        """
         own = [(of[0].prompt.index, _range(of), _responses(of)) for of in groups if not of[0].prompt.is_stand_in]
         found = list(chain(*of_all_replicas(own)))
         return cls({index: each for index, each, _ in found}, {index: each for index, _, each in found})
 
     def unsolved(self) -> set[int]:
-        """The prompts for which further samples may find a better response. A continuous reward has none."""
+        """Return the indices of the prompts for which further samples may find a better response.
+
+        If several prompts reach the step's highest reward, these are all prompts below it. Otherwise they are the
+        prompts whose responses all tie below it, and the prompts with partial credit. A continuous reward has none.
+        """
         has_maximum = self._num_with_best[self._top] > 1
         below = {index for index, (_, best) in self.ranges.items() if best < self._top}
         return below if has_maximum else self._tied | self._partial
 
     def skipped(self) -> set[int]:
-        """The prompts whose best response is probably wrong, and those with partial credit that outnumber better ones.
+        """Return the indices of the prompts to leave out of training.
+
+        These are the prompts whose best response is probably wrong, and the lowest prompts with partial credit, as far
+        as they outnumber the better prompts.
 
         Many responses with partial credit would crowd out a rare way to full credit. Some stay, since a low reward may
         also be the highest that their prompts allow.
@@ -62,12 +73,15 @@ class StepRewards:
 
     @property
     def _tied(self) -> set[int]:
-        """Below the top, and the reward prefers no trainable response."""
+        """The prompts below the step's highest reward where no trainable response beats the prompt's lowest reward."""
         return {index for index, (lowest, best) in self.ranges.items() if best < self._top and best <= lowest}
 
     @property
     def _with_another_answer(self) -> set[int]:
-        """A best response is in the lower half of the step's range here, and in the upper half for another prompt."""
+        """The prompts with a best response that scores low for them, but high for another prompt.
+
+        Low and high mean the lower and the upper half of the step's range of rewards.
+        """
         good = {key for of in self.responses.values() for key, reward in of.items() if reward > self._middle}
         low = {index: best for index, (_, best) in self.ranges.items() if best <= self._middle}
         return {
@@ -78,7 +92,10 @@ class StepRewards:
 
     @property
     def _partial(self) -> set[int]:
-        """At a level of reward that several prompts share, in the lower half of the step's range."""
+        """The prompts with partial credit: several share their best reward, in the lower half of the step's range.
+
+        If the best rewards are 1, 0.5, 0.5 and 0, those are the two prompts with 0.5.
+        """
         low = {best for best, count in self._num_with_best.items() if count > 1 and self._middle >= best < self._top}
         return {index for index, (_, best) in self.ranges.items() if best in low}
 

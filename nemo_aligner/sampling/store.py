@@ -1,4 +1,4 @@
-"""Where a rollout phase keeps its work, so that an interrupted phase can continue."""
+"""The interface through which a rollout phase saves its work, so that an interrupted phase can continue."""
 
 import contextlib
 from collections.abc import Callable, Collection, Sequence
@@ -11,13 +11,16 @@ class RolloutStore(Protocol):
     """Decides when a phase writes to its `Journal`. All ranks make the same calls."""
 
     def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
-        """The rollouts that an earlier start saved, scored or not, with numbers below `max_rollouts`."""
+        """Return the rollouts that an earlier start saved, scored or not, with numbers below `max_rollouts`."""
 
     def add_responses(self, rollouts: Collection[Rollout]) -> None:
-        """Called with rollouts that have just ended."""
+        """Record rollouts that have just ended. The store decides when to write them."""
 
     def add_rewards(self, rollouts: Collection[Rollout]) -> None:
-        """Called with rollouts that have just been scored."""
+        """Record the rewards of rollouts that have just been scored. The store decides when to write them."""
 
     def guarding(self, needed: Callable[[], list[Rollout]]) -> contextlib.AbstractContextManager:
-        """Context manager around the phase; `needed` returns the rollouts that are worth saving after an error."""
+        """Return a context manager for the whole phase, which may save the phase's work after an error.
+
+        `needed` returns the rollouts that are worth saving.
+        """
