@@ -1,4 +1,4 @@
-"""The section `model.data`: where the prompts are, and how they are read."""
+"""The settings section `model.data`: where the prompts are, and how they are read."""
 
 from collections.abc import Mapping
 from typing import Any, Literal
@@ -19,7 +19,7 @@ LABELS, LABEL_SET, SFT_ON_LABELS = (f"model.data.{name}" for name in ("labels", 
 
 @dataclass(frozen=True, kw_only=True)
 class DataSettings(OpenSection):
-    """`model.data`."""
+    """The settings under `model.data`, which name the data files and say how their rows are read."""
 
     data_impl: Any = Field(
         examples=["jsonl"],
@@ -111,7 +111,10 @@ class DataSettings(OpenSection):
 
 
 def saved_schema(data: Mapping[str, Any] | None) -> str:
-    """Return the JSON text of the schema in the section `model.data`, or "". Raises ConfigError if it is invalid."""
+    """Return the response format's JSON Schema in the section `model.data` as text, or "" if there is none.
+
+    Raises ConfigError if the schema is invalid.
+    """
     text = unprotected(value_at(data, "response_format"))
     if text in (None, "", "none"):
         return ""
@@ -123,7 +126,7 @@ def saved_schema(data: Mapping[str, Any] | None) -> str:
 
 
 def saved_labels(data: Mapping[str, Any] | None) -> LabelSet | None:
-    """Return the label set in the section `model.data`: the one that was found, or else the given one, or None."""
+    """Return the label set in the section `model.data`: `label_set` if it is saved, or else `labels`, or None."""
     if (saved := value_at(data, "label_set")) is not None:
         return LabelSet.from_saved(unprotected(saved))
     given = given_labels(unprotected(value_at(data, "labels")))

@@ -1,4 +1,4 @@
-"""Which files of a Hub dataset belong to which config and split, as the `datasets` library resolves them."""
+"""Finds the files of each config and split of a Hub dataset, as the `datasets` library resolves them."""
 
 import os
 import tempfile
@@ -15,7 +15,7 @@ Splits = dict[tuple[str, str], list[str]]  # (config, split) -> paths in the rep
 
 
 def converted_splits(files: Collection[str]) -> Splits:
-    """The splits of the Hub's Parquet branch, whose layout is <config>/<split>/0000.parquet."""
+    """Return the files of each split on the Hub's Parquet branch, whose layout is <config>/<split>/0000.parquet."""
     splits: Splits = {}
     for file in sorted(files):
         parts = file.split("/")
@@ -25,7 +25,7 @@ def converted_splits(files: Collection[str]) -> Splits:
 
 
 def declared_splits(repository: Repository, config: str | None) -> Splits:
-    """The splits that `datasets.load_dataset` would find, without downloading any data.
+    """Return the files of each split that `datasets.load_dataset` would find, without downloading any data.
 
     Args:
         config: a config or a top-level folder to restrict the result to. Any other value selects the default config,

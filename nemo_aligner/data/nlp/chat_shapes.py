@@ -4,10 +4,12 @@ _NUM_FIRST = 1000  # rows that are all tried
 
 
 class ChatShapes:
-    """Rendering every row would delay the start, and templates refuse a chat for its structure, rarely for its text.
+    """Collects the rows to test the chat template on, so that every chat structure in a file is covered.
+
+    Rendering every row would delay the start, and templates reject a chat for its structure, rarely for its text.
 
     Attributes:
-        rows: the first thousand chats, and after these the first of each new structure.
+        rows: the row numbers of the first thousand chats, and after these of the first chat with each new structure.
     """
 
     def __init__(self) -> None:
@@ -15,7 +17,10 @@ class ChatShapes:
         self._seen: set[tuple] = set()
 
     def add(self, row: int, record: dict, has_reasoning: bool = False) -> None:
-        """Consider a record from `with_prompt`, whose answer may have reasoning."""
+        """Add `row` to `rows` if its record is a chat that is among the first thousand or has a new structure.
+
+        `record` comes from `with_prompt`. `has_reasoning` says whether the row's answer has reasoning.
+        """
         if "messages" not in record:
             return
         messages = tuple(

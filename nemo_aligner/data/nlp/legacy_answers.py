@@ -1,4 +1,4 @@
-"""How versions up to 0.7.0 made a target of a row's answer, for the runs that these began."""
+"""Builds SFT targets as versions up to 0.7.0 did, for resuming the runs that those versions began."""
 
 import json
 
@@ -6,7 +6,11 @@ from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat
 
 
 def cut_target(value: object, column: str) -> object:
-    """Only the first entry of a list counted, and only the last text of anything that resembled a chat."""
+    """Return the SFT target that versions up to 0.7.0 made of a column's value.
+
+    These versions took only the last message's text of anything that resembled a chat, and only the first entry of any
+    other list.
+    """
     if isinstance(value, (list, dict)) and column != "answer" and is_valid_chat(value):
         return as_chat(value)[-1]["content"]
     if isinstance(value, list) and value:

@@ -1,4 +1,4 @@
-"""Completes the lines of a run's rollout log, which has a prompt's whole record only beside its first response."""
+"""Completes the lines of a run's rollout log, which stores a prompt's whole record only with its first response."""
 
 import functools
 from bisect import bisect_right
@@ -9,7 +9,7 @@ from nemo_aligner.log import warn_once
 
 
 class _FirstLines(NamedTuple):
-    """The lines of a prompt that have the lowest `number`. There are several if logs have been joined."""
+    """The log lines of one prompt that have the lowest `number`. There are several if logs have been joined."""
 
     number: int
     rows: list[int]
@@ -17,7 +17,11 @@ class _FirstLines(NamedTuple):
 
 
 def with_whole_record(line: dict[str, Any], file: RecordFile, row: int) -> dict[str, Any]:
-    """This `row` of `file`, with all columns of its prompt under `record`; a row of another file stays as it is."""
+    """Return a rollout log's line with all of its prompt's columns under `record`.
+
+    `line` is row number `row` of `file`. The missing columns come from the line of the prompt's first response. A line
+    that is not from a rollout log is returned unchanged.
+    """
     if (key := _prompt_of(line)) is None or not line.get("number"):
         return line
     first = _first_lines(file)[key]

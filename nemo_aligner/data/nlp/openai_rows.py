@@ -1,4 +1,4 @@
-"""The rows of OpenAI's fine-tuning files: rows under `item`, preference pairs, and each row as it was written."""
+"""Reads the rows of OpenAI's fine-tuning files (`item` rows, preference pairs), and restores rows as written."""
 
 import json
 from collections.abc import Mapping
@@ -53,17 +53,21 @@ def _has_answer(message: Mapping[str, Any]) -> bool:
 def item_of(record: Mapping[str, Any]) -> Row:
     """Return the row from which a prompt's record was read, which OpenAI's graders call `item`.
 
-    It is exact if the row is in one of OpenAI's chat formats, or under `item`. Other rows keep what reading has added.
+    The result is exact if the row is in one of OpenAI's chat formats, or under `item`. Other rows keep the columns that
+    reading has added.
     """
     is_rendered = "messages" in record
     return _restored({key: value for key, value in record.items() if key != "text" or not is_rendered})
 
 
 def remembering(record: Row, row: Mapping[str, Any], mapped: Mapping[str, Any]) -> Row:
-    """Return the record with what `item_of` needs to restore `row`. That is nothing if reading has changed nothing.
+    """Return `record` with its differences from the file's `row` stored under `AS_WRITTEN`.
+
+    `item_of` restores the row from these differences. Nothing is stored if reading has changed nothing, or if the row
+    is in none of OpenAI's formats.
 
     Args:
-        mapped: the columns that `--columns` has named. A grader can use them beside the row's own.
+        mapped: the columns that `--columns` has named. A grader can use them in addition to the row's own.
     """
     is_wrapped = has_item(row) and row.keys() <= {"item", "sample"}
     if not (is_wrapped or isinstance(row.get("messages"), list) or is_preference_pair(row) or AS_WRITTEN in row):

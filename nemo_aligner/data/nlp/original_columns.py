@@ -1,6 +1,6 @@
-"""The columns that reading a row has renamed or replaced, which its record keeps under one key.
+"""Keeps the columns that were renamed or replaced when a row was read, under one key of the row's record.
 
-With them a reward can take any column under the file's name, and `--columns` gives the same result again on a saved
+A reward can therefore take any column by its name in the file, and `--columns` gives the same result again on a saved
 record.
 """
 
@@ -13,14 +13,20 @@ TASK_INDEX = "_task_index"  # tells apart equal prompts for which an environment
 
 
 def originals_of(record: Mapping[str, Any]) -> dict[str, Any]:
-    """By the file's names. A table has nulls for the keys that only other rows have."""
+    """Return the columns that reading has renamed or replaced in a record, by their names in the file.
+
+    Nulls are left out, because a table has nulls for the keys that only other rows have.
+    """
     return {key: value for key, value in (record.get(ORIGINAL) or {}).items() if value is not None}
 
 
 def keeping_originals(
     before: Mapping[str, Any], after: Mapping[str, Any], replaced: Collection[str] = ()
 ) -> dict[str, Any]:
-    """`after`, with the columns of `before` that it lacks, and those of `replaced` whose values have changed."""
+    """Return the record `after`, with the columns that it has lost since `before` saved under `ORIGINAL`.
+
+    A column is lost if `after` lacks it, or if it is named in `replaced` and its value has changed.
+    """
     lost = {
         key: value
         for key, value in before.items()
@@ -31,9 +37,10 @@ def keeping_originals(
 
 
 def user_columns(record: Mapping[str, Any]) -> dict[str, Any]:
-    """The columns that rewards and environments can name: the record's own, and the file's original ones.
+    """Return the columns that rewards and environments can name: the record's own, and the file's original ones.
 
-    Where both have a name, the record's holds, except for `tools` and a chat's `text`, which are the model's input.
+    If a name occurs in both, the record's value wins. The exceptions are `tools` and a chat's `text`, where the record
+    holds the model's input.
     """
     originals = originals_of(record)
     originals.pop("messages", None)  # its presence says that the prompt is a chat

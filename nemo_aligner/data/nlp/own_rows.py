@@ -12,7 +12,7 @@ EXAMPLE_MARKS = ("reward", "chosen_reward", "rejected_reward", "step")
 
 
 def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The prompt's record in a line of a rollouts file or a run's log; None for any other row.
+    """Return the prompt's record from a line of a rollouts file or of a run's log; None for any other row.
 
     The line's `prompt` is the text that the model read, and becomes `text` if the record has no prompt.
     """
@@ -23,7 +23,7 @@ def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
         return None
     if has_prompt(dict(row)) and not row.keys() & {"prompt_index", "response", "completion"}:
         return None
-    if isinstance(row.get("chat"), dict):  # of a log, in which an episode's record has what `reset` has added
+    if isinstance(row.get("chat"), dict):  # a log line; an episode's record includes what `reset` has added
         record = {**{key: record[key] for key in record if key not in ("messages", "tools")}, **row["chat"]}
     if record.get("text") is not None or record.get("messages") is not None:
         return record
@@ -31,5 +31,8 @@ def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def is_example(row: Mapping[str, Any]) -> bool:
-    """Whether it has exactly the columns of an SFT or preference dataset of ours, and so none of the prompt file's."""
+    """Return whether a row has only the columns of an SFT or preference dataset that this library has written.
+
+    Such a row has a reward or a step, and none of the original prompt file's columns.
+    """
     return row.keys() <= {*_OF_EXAMPLES, *EXAMPLE_MARKS, ORIGINAL} and not row.keys().isdisjoint(EXAMPLE_MARKS)

@@ -19,7 +19,7 @@ def reference_calls(record: Mapping[str, Any]) -> list[Call]:
     as JSON text. It may also be the text of the message with which the row's chat ends.
 
     Raises:
-        ValueError: if it is none of these, with the fix.
+        ValueError: if the answer has none of these forms. The message includes the fix.
     """
     answer, tools = record.get("answer"), parameters_of(tools_of(record))
     value = parsed(answer.strip()) if isinstance(answer, str) else answer

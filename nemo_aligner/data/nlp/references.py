@@ -22,17 +22,17 @@ from nemo_aligner.data.nlp.structured_values import as_json
 
 
 def repeats(reference: object, response: str) -> bool:
-    """Whether they say the same, apart from reasoning, an end token and the whitespace around them."""
+    """Return whether `response` equals `reference`, ignoring reasoning, an end token and surrounding whitespace."""
     texts = reference if isinstance(reference, str) else as_json(reference), response
     return len({without_end(without_reasoning(text)).strip() for text in texts}) == 1
 
 
 @dataclass(frozen=True)
 class ResponseSource:
-    """A row's response, and where it is from.
+    """A row's response and the column that holds it, for finding a reference answer other than that response.
 
     Attributes:
-        row: as in the file.
+        row: the row as it is in the file.
         column: our name of the response's column, or `LAST_MESSAGE`, or `END_OF_TEXT`.
     """
 
@@ -42,14 +42,14 @@ class ResponseSource:
     text: str
 
     def reference(self, fields: dict, reading: Reading, has_copies: bool) -> tuple[object, str]:
-        """The first reference answer that is not the response, and its column; `MISSING` if there is none.
+        """Return the first reference answer that is not the response itself, and its column; else `MISSING` and "".
 
-        A place that can hold responses, such as `output`, may hold a copy of this one. If it `repeats` the response, it
-        counts only where the row has no other reference.
+        A column that can hold responses, such as `output`, may hold a copy of this response. If its value equals the
+        response, it counts as a reference only if the row has no other.
 
         Args:
             reading: what `read_mapped` made of `fields`.
-            has_copies: it does not count then either.
+            has_copies: if true, such a possible copy never counts as a reference.
         """
         first = reading.answer, reading.answer_column
         if reading.answer is MISSING or not (self._is_own(first[1]) or self._may_be_copy(*first)):
@@ -60,12 +60,15 @@ class ResponseSource:
         return (certain or ([] if has_copies else others) or [(MISSING, "")])[0]
 
     def is_repeated(self, reading: Reading) -> bool:
-        """Whether the row's first reference answer is in another place than the response, and may be its copy."""
+        """Return whether the row's first reference answer is in another column and may be a copy of the response."""
         is_other = reading.answer is not MISSING and not self._is_own(reading.answer_column)
         return is_other and self._may_be_copy(reading.answer, reading.answer_column)
 
     def with_reference(self, record: dict, answer: object) -> dict:
-        """The record with this `answer`, and without the response under a name by which rewards take references."""
+        """Return `record` with `answer` as its reference, and without the columns that hold the response.
+
+        Only the columns from which rewards take references are removed.
+        """
         own = {"completion", *(name for name in REFERENCE_COLUMNS if self._is_mapped_to_response(name))}
         originals = {key: value for key, value in originals_of(record).items() if key not in own - {"completion"}}
         kept = {key: value for key, value in record.items() if key not in own}
@@ -87,7 +90,7 @@ class ResponseSource:
         return any(f"{a}.".startswith(f"{b}.") or f"{b}.".startswith(f"{a}.") for a in paths for b in own)
 
     def _paths(self, column: str) -> Sequence[str]:
-        """The places in the file's row from which a column has its value."""
+        """Return the paths in the file's row from which `column` takes its value."""
         names = dict(self.form.columns)
         if column == LAST_MESSAGE:
             chat = names.get("messages") or chat_column(self.row)

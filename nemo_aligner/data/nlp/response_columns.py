@@ -1,4 +1,4 @@
-"""How other tools write a response into a file: API replies, typed parts, reasoning columns and finish reasons."""
+"""Reads responses as other tools write them: API replies, typed parts, reasoning columns and finish reasons."""
 
 import re
 from collections.abc import Mapping
@@ -19,7 +19,10 @@ _BOOLEANS = {"true": True, "false": False}
 
 
 def unwrap(value: Any) -> tuple[object, dict[str, Any]]:
-    """A response as a text, as messages or as None, and the columns that an API's reply or a message has beside it."""
+    """Extract the response from an API reply or a message, and return it with the columns that came with it.
+
+    The response is a text, messages or None. The columns hold its finish reason and its reasoning, if there are any.
+    """
     if isinstance(value, str) and (_PARTS_AS_TEXT.match(value) or _REPLY_AS_TEXT.match(value)):
         value = literal(value) or value
     columns: dict[str, Any] = {}
@@ -48,13 +51,13 @@ def unwrap(value: Any) -> tuple[object, dict[str, Any]]:
 
 
 def ends_in_null(chat: object) -> bool:
-    """Whether a chat's last message is the assistant's and has nothing, as a failed request leaves it."""
+    """Return whether a chat ends with an assistant message whose content is null, as after a failed request."""
     last = chat[-1] if isinstance(chat, list) and chat else None
     return isinstance(last, Mapping) and last.get("role") == "assistant" and unwrap(last)[0] is None
 
 
 def reasoning_in(columns: Mapping[str, Any]) -> str:
-    """The reasoning that a row has in a column of its own; empty without any."""
+    """Return the reasoning that a row has in a separate column, or "" if it has none."""
     for key in filter(columns.get, REASONING_KEYS):
         value, is_ambiguous = _structured(columns[key]), key in ("reasoning", "thinking")
         if not isinstance(value, (str, list)) or (is_ambiguous and _SWITCH.fullmatch(str(value).strip())):
@@ -70,7 +73,7 @@ def reasoning_in(columns: Mapping[str, Any]) -> str:
 
 
 def is_finished(columns: Mapping[str, Any]) -> bool:
-    """Whether a row's response ended by itself; True if no column says otherwise.
+    """Return whether a row's response ended normally and was not truncated; True if no column says otherwise.
 
     Raises:
         ValueError: if `finished` is not a boolean.
@@ -99,7 +102,7 @@ def _is_part(value: object) -> bool:
 
 
 def _is_plain(message: Mapping[str, Any]) -> bool:
-    """Whether it is an assistant message with nothing but text and reasoning."""
+    """Return whether `message` is an assistant message with nothing but text and reasoning."""
     content = message["content"]
     kinds = {part.get("type") if _is_part(part) else "?" for part in content} if isinstance(content, list) else set()
     has_more = any(message.get(key) for key in ("tool_calls", "function_call")) or message.get("weight") is not None

@@ -1,4 +1,4 @@
-"""The answer that SFT learns from a row: its response, its solution or its reference answer, as a message.
+"""Builds the assistant message that SFT learns from a row's response, solution or reference answer.
 
 All functions raise ValueError with the problem and its fix, without the place in the file.
 """
@@ -30,7 +30,7 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
     The message is blank if the row has tools and only an empty list of calls, since there is no reply to learn.
 
     Args:
-        record, reading: from `read`.
+        record, reading: the results of `prompt_records.read` for the row.
     """
     value, column = whole_answer(record)
     in_column = parsed(find(record, column)) if column else []
@@ -60,12 +60,12 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
 
 
 def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
-    """An assistant message with `content`, and with `reasoning_content` if the row has reasoning.
+    """Return a row's SFT target: an assistant message with `content`, and `reasoning_content` if there is any.
 
-    A number, a list or an object is learned whole, as JSON; but see `chosen_target`.
+    A number, a list or an object is learned whole, as JSON, unless it may hold alternatives; see `chosen_target`.
 
     Args:
-        record, reading: from `read`.
+        record, reading: the results of `prompt_records.read` for the row.
 
     Raises:
         ValueError: if there is no answer, or it is a list that may hold alternatives.
@@ -96,10 +96,10 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
 
 
 def chosen_target(value: object, column: str, form: RecordForm) -> str:
-    """The text to learn for data in `column`.
+    """Return the SFT target text for a structured value (a number, a list or an object) in `column`.
 
-    That is all of it as JSON, unless it may be a list of alternatives. Of reference answers, it is the first if there
-    is only one, or if the form has `accepted_answers`.
+    The target is the whole value as JSON, unless the value may be a list of alternatives. For a list of reference
+    answers, the target is the first entry if there is only one, or if `form.accepted_answers` is set.
 
     Raises:
         ValueError: for other data that could be meant as one message, or as several answers.
@@ -126,7 +126,7 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
 
 
 def as_one_response(column: str, form: RecordForm) -> str:
-    """The advice for data in `column` that is to be one response."""
+    """Return advice, for a message, on the `--columns` mapping that makes all of `column` one JSON response."""
     name = dict(form.columns).get(column, column)
     return f"to use all of it as JSON, pass --columns '{{response: \"{{{name}}}\"}}'"
 
@@ -138,7 +138,7 @@ def _ambiguous(value: object, column: str, form: RecordForm, problem: str, advic
 
 
 def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
-    """The value as a text if it can be one, and the columns that an API's reply has beside it."""
+    """Return `value` as the target text if possible, and the columns that came with it if it is an API reply."""
     if form.accepted_answers and isinstance(value, str) and column.lower() not in (*RESPONSES, ""):
         value = listed if may_be_samples(listed := literal(value) if value.startswith("[") else None) else value  # CSV
     if not is_data(value):
@@ -150,7 +150,10 @@ def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
 
 
 def _last_messages(record: dict, column: str, form: RecordForm) -> list[dict]:
-    """The assistant's final messages in a column that holds messages; none in another column."""
+    """Return the assistant messages with which the chat in `column` ends; [] if the column holds no messages.
+
+    Raises ValueError if the column has tool calls, a response of several turns, or messages that the prompt lacks.
+    """
     value = parsed(find(record, column))
     if not isinstance(value, (list, dict)) or not is_messages(value):
         return []

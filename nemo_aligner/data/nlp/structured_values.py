@@ -1,4 +1,4 @@
-"""Tells a response that is data, such as a list of entities, from messages and from the replies of APIs."""
+"""Distinguishes a response that is structured data, such as a list of entities, from messages and API replies."""
 
 import json
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ _OTHER_PARTS = (*REASONING_PARTS, "tool_use", "tool_call", "function_call", "ref
 
 
 def is_data(value: object) -> bool:
-    """Whether it is a number, a boolean, or a list or object that is neither messages nor an API's reply."""
+    """Return whether `value` is a number, a boolean, or a list or object that is neither messages nor an API reply."""
     if isinstance(value, (int, float)):
         return value == value  # NaN is a missing value
     if isinstance(value, list):
@@ -36,24 +36,27 @@ def is_data(value: object) -> bool:
 
 
 def as_json(value: object) -> str:
-    """The text that a model learns for data."""
+    """Return a structured value as the JSON text that a model learns."""
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def is_messages(value: object) -> bool:
-    """Whether it is one chat message, or a list of them."""
+    """Return whether `value` is one chat message, or a list of chat messages."""
     messages = value if isinstance(value, list) else [value]
     lack_roles = len(messages) > 1 and not any(isinstance(x, Mapping) and _keys(x) & {"role", "from"} for x in messages)
     return bool(value) and all(map(_is_message, messages)) and not lack_roles
 
 
 def may_be_message(value: object) -> bool:
-    """Whether data could also be one message: it has a text under `content`, but no role, and other keys."""
+    """Return whether a structured value could also be a message: it has a text under `content`, but no role.
+
+    Such a value also has keys that a message does not have.
+    """
     return isinstance(value, Mapping) and isinstance(value.get("content"), str) and is_data(value)
 
 
 def may_be_samples(value: object) -> bool:
-    """Whether data could also be several responses: it is a list of texts."""
+    """Return whether `value` is a non-empty list of strings, and so could be several responses."""
     return isinstance(value, list) and bool(value) and all(isinstance(each, str) for each in value)
 
 
@@ -79,7 +82,7 @@ def _is_part(value: object) -> bool:
 
 
 def _is_reply(value: Mapping) -> bool:
-    """Of OpenAI's chat, batch or Responses API, or of Ollama; or a failed request."""
+    """Return whether `value` is a reply of OpenAI's chat, batch or Responses API or of Ollama, or an API error."""
     choices, output, body = (value.get(key) for key in ("choices", "output", "body"))
     return (
         value.get("object") in ("chat.completion", "text_completion", "response")
@@ -98,5 +101,5 @@ def _is_choice(value: object, reply: Mapping) -> bool:
 
 
 def _keys(value: Mapping) -> set[str]:
-    """A table has nulls for the keys that only other rows have."""
+    """Return the keys whose values are not None. A table has nulls for the keys that only other rows have."""
     return {key for key in value if value[key] is not None}

@@ -1,4 +1,4 @@
-"""`chat_template_kwargs`: the variables that a chat template gets, such as `enable_thinking`."""
+"""Validates and merges `chat_template_kwargs`, the variables of a chat template, such as `enable_thinking`."""
 
 import json
 from collections.abc import Mapping
@@ -16,10 +16,10 @@ _EXAMPLE = "{enable_thinking: false}"
 
 
 def checked_defaults(value: object) -> str:
-    """The value of the setting as JSON, which is hashable; "" if there are no variables.
+    """Validate the setting `chat_template_kwargs`, and return it as JSON text, which is hashable; "" if it is empty.
 
     Raises:
-        ConfigError: with the fix, unless it is a mapping from a template's variables to JSON values.
+        ConfigError: with the fix, unless `value` is a mapping from a template's variables to JSON values.
     """
     value = value or {}
     if not isinstance(value, Mapping):
@@ -38,7 +38,7 @@ def checked_defaults(value: object) -> str:
 
 
 def with_defaults(own: object, defaults: str) -> dict:
-    """A row's column `chat_template_kwargs`, completed by the result of `checked_defaults`.
+    """Return a row's own `chat_template_kwargs` merged over `defaults`, the JSON text from `checked_defaults`.
 
     Raises:
         ValueError: if the column holds something other than an object.

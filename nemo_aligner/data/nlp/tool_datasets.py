@@ -31,7 +31,11 @@ _PYTHON_TYPES = {
 
 
 def with_standard_columns(fields: dict) -> dict:
-    """As `with_standard_prompt`, and with xLAM's calls as the assistant's message."""
+    """Convert a row of a tool-use dataset, including its answer, to the standard `messages` and `tools`.
+
+    xLAM's `query` and `answers` become a user message and an assistant message with tool calls. Rows of tau-bench,
+    Glaive and OpenAI's legacy format are converted too, and any other row is returned unchanged.
+    """
     if isinstance(fields.get("query"), str) and fields.get("tools") and _are_calls(parsed(fields.get("answers"))):
         answer = assistant_message("", [as_call(call) for call in parsed(fields["answers"])])
         fields = {**fields, "messages": [{"role": "user", "content": fields["query"]}, answer]}
@@ -39,7 +43,10 @@ def with_standard_columns(fields: dict) -> dict:
 
 
 def with_standard_prompt(fields: dict) -> dict:
-    """A line of tau-bench, Glaive, xLAM or OpenAI's legacy format with standard columns; any other line unchanged."""
+    """Convert the chat and tools of a tau-bench, Glaive, xLAM or legacy OpenAI row to `messages` and `tools`.
+
+    For xLAM, only the tools are converted. Any other row is returned unchanged.
+    """
     if "messages" not in fields and is_valid_chat(fields.get("traj")):
         fields = {**_without(fields, "traj"), "messages": fields["traj"]}
     elif isinstance(fields.get("chat"), str) and _GLAIVE_TURN.match(fields["chat"].lstrip()):
@@ -55,7 +62,8 @@ def without_hermes_markup(messages: list[dict], tools: list[dict]) -> tuple[list
     """Move tools, calls and results that a chat has as tagged text into their own fields.
 
     Returns:
-        The messages, and `tools` or else those that the system message lists. A call that cannot be parsed stays text.
+        The messages and the tools. If `tools` is empty, the tools are those that the system message lists. A call that
+        cannot be parsed stays text.
     """
     if messages[0]["role"] == "system" and (listed := _listed_tools(messages[0]["content"])):
         rest = _HERMES_INSTRUCTIONS.sub("", messages[0]["content"]).strip()
@@ -143,7 +151,7 @@ def _are_calls(values: Any) -> bool:
 
 
 def _tool(value: dict) -> dict:
-    """A function in the format that chat templates take."""
+    """Return a function's definition as a tool schema in the format that chat templates take."""
     function = value.get("function") or {key: value[key] for key in value if key != "type"}
     parameters = parsed(function.get("parameters")) or {}
     if not isinstance(parameters, dict):
@@ -157,7 +165,10 @@ def _tool(value: dict) -> dict:
 
 
 def _from_xlam_parameters(parameters: dict) -> dict:
-    """xLAM lists the parameters by name, with Python types such as "List[int], optional"."""
+    """Convert xLAM's parameters to a JSON schema.
+
+    xLAM lists them by name, with Python types such as "List[int], optional".
+    """
     properties, required = {}, []
     for name, described in parameters.items():
         described = described if isinstance(described, dict) else {"type": described}

@@ -16,11 +16,12 @@ _IS_COMPLETION = "<begins the completion>"  # a temporary key, since cleaning up
 
 @dataclass(frozen=True)
 class Transcript:
-    """
+    """A conversation that is split into its prompt and the turns to train on.
+
     Attributes:
         prompt: the messages before the first assistant turn to train on.
-        turns: all later ones. The assistant's are trained on, unless they have `weight` 0.
-        tools: JSON schemas.
+        turns: all later messages. The assistant's messages are trained on, unless they have `weight` 0.
+        tools: the JSON schemas of the available tools.
     """
 
     prompt: list[dict]
@@ -29,18 +30,18 @@ class Transcript:
 
     @property
     def is_plain_answer(self) -> bool:
-        """Whether a single text says all about the response."""
+        """Whether the response is a single text message, without tools, tool calls, reasoning or a weight."""
         only_text = len(self.turns) == 1 and not self.turns[0].keys() & {"tool_calls", "reasoning_content", "weight"}
         return only_text and not self.tools
 
 
 def split_transcript(chat: list[dict], completion: list[dict], tools: list[dict], all_turns: bool) -> Transcript | None:
-    """None if the assistant never answers.
+    """Split a conversation into its prompt and the turns to train on; return None if the assistant never answers.
 
     Args:
         completion: the response, if the data has it apart from the chat.
-        all_turns: train on every assistant turn, as a chat with weights asks for. Otherwise, on `completion`, or on
-            those after the last user message that is answered.
+        all_turns: train on every assistant turn, which a chat with weights always does. Otherwise, train on
+            `completion`, or on the turns after the last user message that is answered.
     """
     marked = [{**message, _IS_COMPLETION: True} for message in completion[:1]]
     messages, tools = without_hermes_markup([*map(_standard, [*chat, *marked, *completion[1:]])], tools)
@@ -67,12 +68,12 @@ def split_transcript(chat: list[dict], completion: list[dict], tools: list[dict]
 
 
 def later_context(turns: Sequence[dict], has_reward: bool) -> list[tuple[str, str]]:
-    """The roles and texts that tell a conversation from others with the same prompt.
+    """Return the (role, text) pairs that distinguish a conversation from others with the same prompt.
 
     Args:
-        turns: see `Transcript`.
-        has_reward: all with the same user messages are then attempts at one task, of which the best is selected.
-            Otherwise only the last turn may differ.
+        turns: the messages after the prompt.
+        has_reward: if true, only user and system messages are returned: conversations that share these are attempts at
+            one task, of which the best is selected. Otherwise, all turns but the last are returned.
     """
     context = [each for each in turns if each["role"] in ("user", "system")] if has_reward else turns[:-1]
     return [(each["role"], each["content"]) for each in context]
