@@ -1,4 +1,4 @@
-"""One HTTP request to an OpenAI-compatible server, and the wording of its errors. `service.py` builds on it."""
+"""Sends single HTTP requests to an OpenAI-compatible server, and words their errors. `service.py` builds on it."""
 
 import asyncio
 import difflib
@@ -23,7 +23,7 @@ _TITLE = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
 
 class BadReply(Exception):
-    """A reply without a completion. `status_code` is that of the error that it stands for.
+    """Raised for a reply without a completion. `status_code` is the HTTP status of the error that it stands for.
 
     Attributes:
         usage: the reply's token counts, if it has any; they may be billed.
@@ -37,7 +37,10 @@ class BadReply(Exception):
 
 
 class WebPage(BadReply):
-    """Something else has answered, such as a proxy. `response` has the headers, if it was an error."""
+    """Raised if the reply is a web page, as when a proxy has answered instead of the server.
+
+    `response` is the HTTP response with its headers, if it had an error status.
+    """
 
     def __init__(self, reason: str, status_code: int, response: object = None):
         super().__init__(reason, status_code)
@@ -52,7 +55,7 @@ class ChatClient:
 
     Args:
         key_variable: the environment variable with the key, if the server needs one.
-        timeout_s: for a whole request.
+        timeout_s: the timeout of a whole request, in seconds.
         key_setting: what the user calls `key_variable`, for messages.
     """
 
@@ -61,11 +64,13 @@ class ChatClient:
         self._key_variable, self._timeout_s, self._key_setting = key_variable, timeout_s, key_setting
 
     def with_timeout(self, timeout_s: float) -> "ChatClient":
-        """A client with its own connections, which may be used in another event loop."""
+        """Return a copy of this client with another timeout and its own connections, usable in another event loop."""
         return ChatClient(self.url, self.model, self._key_variable, timeout_s, self._key_setting)
 
     async def complete(self, prompt: ChatPrompt, options: Mapping[str, Any]) -> Any:
-        """The server's reply, with at least one choice. `options` are fields of the request, sent as they are.
+        """Request a completion of `prompt`, and return the server's reply, which has at least one choice.
+
+        `options` are fields of the request, and are sent unchanged.
 
         Raises:
             One of `REQUEST_ERRORS`.
@@ -98,10 +103,10 @@ class ChatClient:
         await self._client.close()
 
     def served_models(self) -> list[str]:
-        """The names of the server's models.
+        """Ask the server for its models, and return their names.
 
         Raises:
-            ValueError: one line that begins with the setting to correct.
+            ValueError: if the request fails. The message is one line that begins with the setting to correct.
         """
         try:
             with openai.OpenAI(**self._connection, timeout=CHECK_TIMEOUT_S) as client:
@@ -115,7 +120,10 @@ class ChatClient:
             raise ValueError(f"url={self.url}: no OpenAI-compatible API there ({said}); most URLs end in /v1") from None
 
     def wrong_setting(self, error: Any, is_busy: bool) -> str | None:
-        """For the error of a job's first request: a line that begins with the setting to correct, if there is one."""
+        """Return a message that names the setting to blame for the `error` of a job's first request, or None.
+
+        The message is one line that begins with the setting. `is_busy` says that the error looks like a busy server's.
+        """
         if isinstance(error, openai.APIConnectionError):
             is_connected = type(error.__cause__).__name__.startswith(("Read", "Write", "Remote"))
             return None if is_connected else self._unreachable(error)
@@ -155,7 +163,7 @@ class ChatClient:
         return f"url={self.url}: cannot connect ({reason}); start the server first{self._proxy_hint}"
 
     def _check_sender(self, text: str, status_code: int, response: object = None) -> None:
-        """Raise `WebPage` if `text` is one."""
+        """Raise `WebPage` if the reply's body `text` is HTML."""
         if text.lstrip().startswith("<"):
             title = _TITLE.search(text)
             named = one_line(self._redacted(title[1] if title else text), 100)
@@ -163,7 +171,7 @@ class ChatClient:
 
     @property
     def _proxy_hint(self) -> str:
-        """What to say if the environment sends requests to this server through a proxy."""
+        """A hint to append to an error if requests to this server go through a proxy; otherwise ""."""
         address, proxies = urlsplit(self.url), urllib.request.getproxies()
         proxy = proxies.get(address.scheme, proxies.get("all"))
         if proxy is None or urllib.request.proxy_bypass(address.hostname or ""):

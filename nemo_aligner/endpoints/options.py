@@ -28,13 +28,13 @@ class Unsupported(ValueError):
 
 @dataclass(frozen=True)
 class Option:
-    """A field of every request.
+    """A field that is sent with every request, and the rules for when the server rejects it.
 
     Attributes:
-        setting: what the user calls it.
-        is_required: otherwise it is left out, with a warning, if the server rejects it.
-        is_extra: it is a provider's own, which may be valid only with certain prompts or with tools.
-        may_be_too_high: of a length limit that is not required: it is also left out if a lower one is accepted.
+        setting: the user's name for the option, for messages.
+        is_required: if false, the option is left out, with a warning, if the server rejects it.
+        is_extra: the option is provider-specific, and may be valid only with certain prompts or with tools.
+        may_be_too_high: an optional length limit is also left out if the server accepts only a lower one.
     """
 
     value: Any
@@ -45,10 +45,11 @@ class Option:
 
 
 def extra_options(fields: Mapping[str, Any], setting: str, own: Mapping[str, str]) -> dict[str, Option]:
-    """A provider's own fields as required options.
+    """Validate provider-specific request fields, and return them as required options, by field name.
 
     Args:
-        own: for the fields that other settings determine, the names of those settings.
+        setting: the user's name for `fields`, for messages.
+        own: maps each field that another setting determines to the name of that setting.
 
     Raises:
         ValueError: for a field that cannot be given this way, or a value that is not JSON.
@@ -79,7 +80,7 @@ class RequestForm:
     def __init__(self, url: str, options: Mapping[str, Option], is_chat: bool):
         self._url, self._options, self._is_chat = url, options, is_chat
         self._fields = {name: option.value for name, option in options.items()}
-        self._accepts: dict[str, bool] = {}  # of the seed and the system role, once it is known
+        self._accepts: dict[str, bool] = {}  # whether the seed and the system role are accepted, once it is known
         self._not_in_probes: set[str] = set()  # options that the server takes only with the job's own requests
         self.is_settled = self._has_answered = False
 
@@ -101,22 +102,25 @@ class RequestForm:
         return prompt, {**{name: x for name, x in self._fields.items() if name not in _LIMITS}, **limits, **own}
 
     def note_answered(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> None:
-        """The arguments of `request`, after the server has answered it."""
+        """Record that the server has answered a request, and so accepts its seed and system message, if any.
+
+        `prompt` and `fields` are the arguments that were passed to `request`. A rejection that is already known stands.
+        """
         self._accepts = dict.fromkeys(_features(prompt, fields), True) | self._accepts
         self._has_answered = True
 
     async def probe(self, send: Try, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
-        """Send a short prompt with the job's options, and adapt those that may be adapted.
+        """Send a short prompt with the job's options, and drop or rename rejected options where that is allowed.
 
         Args:
-            prompt, fields: of one of the job's requests. Its seed and system role are tried too, if they are new.
-                It is sent itself only if the server rejects an extra option with the short prompt.
+            prompt, fields: one of the job's requests. Its seed and system role are tried too, if they are new.
+                The request itself is sent only if the server rejects an extra option with the short prompt.
 
         Returns:
             The error with which the server rejects even the plainest request, or None.
 
         Raises:
-            Unsupported: if it rejects a required option. What `send` raises passes through.
+            Unsupported: if the server rejects a required option. Exceptions from `send` pass through.
         """
 
         async def attempt(probe: ChatPrompt, options: Mapping[str, Any]) -> Exception | None:
@@ -142,7 +146,10 @@ class RequestForm:
         return None
 
     async def _try_template_kwargs(self, attempt: Try, suits_job: _SuitsJob, kwargs: object) -> None:
-        """They change the prompt, so they cannot be left out."""
+        """Test whether the server accepts `chat_template_kwargs`, and raise `Unsupported` if it rejects them.
+
+        They change the prompt, so they cannot be left out.
+        """
         error = await attempt(self._probe, {**self._fields, TEMPLATE_KWARGS: kwargs})
         if error is None or await suits_job(self._fields):
             self._accepts[TEMPLATE_KWARGS] = True
@@ -154,7 +161,11 @@ class RequestForm:
         return [_PROBE] if self._is_chat else "1, 2,"
 
     async def _settle(self, attempt: Try, suits_job: _SuitsJob) -> Exception | None:
-        """An outage that ends in the meantime looks like a rejected option, so all options get a last try."""
+        """Find the options that the server accepts, and use only these from now on.
+
+        Returns the error if the server rejects even the plainest request, otherwise None. An outage that ends in the
+        meantime looks like a rejected option, so all options get a last try together.
+        """
         try:
             fields = await self._negotiate(attempt, suits_job)
         except Unsupported:
@@ -170,7 +181,11 @@ class RequestForm:
         return None
 
     async def _negotiate(self, attempt: Try, suits_job: _SuitsJob) -> dict[str, Any] | Exception:
-        """The fields that are accepted when they are added one at a time, the required ones first."""
+        """Add the options to a probe one at a time, required ones first, and return the accepted fields.
+
+        Returns the error if the server rejects even the plainest request. Raises `Unsupported` if it rejects a required
+        option.
+        """
         fields = await self._limit(attempt)
         if isinstance(fields, Exception):
             return fields
@@ -187,7 +202,12 @@ class RequestForm:
         return fields
 
     async def _limit(self, attempt: Try) -> dict[str, Any] | Exception:
-        """The length limit under the name that the server reads. It is renamed only if no value is accepted."""
+        """Return the length limit as a request field, under the name that the server accepts.
+
+        `max_tokens` is renamed only if the server accepts no value for it, or if the limit `may_be_too_high`. Returns
+        {} if an optional limit is rejected, and the error if a request without a limit fails too. Raises `Unsupported`
+        if a rejected limit must not be left out.
+        """
         option, errors = self._options["max_tokens"], []
         for name in _LIMITS:
             if (error := await attempt(self._probe, {name: option.value})) is None:
@@ -216,7 +236,10 @@ class RequestForm:
 
 
 def _features(prompt: ChatPrompt, fields: Collection[str]) -> list[str]:
-    """The parts of a single request that can be worked around without changing how it is sampled."""
+    """Return which of a seed and a system message a request has.
+
+    If the server rejects these features, they can be worked around without changing how the response is sampled.
+    """
     has_system = not isinstance(prompt, str) and len(prompt) > 1 and prompt[0]["role"] == "system"
     return [*(["seed"] if "seed" in fields else []), *([SYSTEM] if has_system else [])]
 

@@ -1,4 +1,4 @@
-"""Tells a request that can never succeed from a failing service, for endpoints and LLM judges.
+"""Distinguishes a request that can never succeed from a failing service, for endpoints and LLM judges.
 
 Providers disagree about status codes, so a control request decides: a short prompt with the job's options. A failure
 belongs to a request only if the request fails again between two controls that succeed.
@@ -28,10 +28,10 @@ _TRIES_OF_A_PROBE = 3
 
 @dataclass
 class Attempts:
-    """The history of one request.
+    """The failure count and the token usage of one request, over all of its attempts.
 
     Attributes:
-        num_failed: restarts when the service turns out to be at fault.
+        num_failed: the number of failed attempts. It is reset when the service turns out to be at fault.
         usage: `prompt_tokens` and `completion_tokens` of all replies, also of those that reported a failure.
     """
 
@@ -40,14 +40,16 @@ class Attempts:
 
 
 class ChatService:
-    """One model on a server. The caller waits between attempts, and gives up at its own deadline.
+    """Sends requests to one model on a server, and classifies their failures.
+
+    The caller waits between attempts, and gives up at its own deadline.
 
     Args:
         options, is_chat: see `RequestForm`.
         needs_usage: there is a token budget, so a server that reports no usage gets no further requests.
 
     Attributes:
-        answered_at: `time.monotonic()` of the last reply, apart from those to controls.
+        answered_at: `time.monotonic()` of the last reply, not counting replies to control requests.
         usage: the sum of `Attempts.usage` over all requests.
     """
 
@@ -60,13 +62,13 @@ class ChatService:
         self._control: asyncio.Future[Failure | None] | None = None
 
     def check(self, example: ChatPrompt, fields: Mapping[str, Any] | None = None) -> None:
-        """Send the first control, so that a wrong setting is found at once. A busy server passes.
+        """Send a short control request, so that a wrong setting is found at once. A busy server passes.
 
         Args:
             example, fields: a prompt of the job and its tools; see `RequestForm.probe`.
 
         Raises:
-            ValueError: one line that begins with the setting to correct.
+            ValueError: if a setting is wrong. The message is one line that begins with the setting to correct.
         """
 
         async def probe() -> Exception | None:
@@ -84,10 +86,14 @@ class ChatService:
             raise ValueError(problem)
 
     async def attempt(self, prompt: ChatPrompt, fields: Mapping[str, Any], attempts: Attempts) -> Any:
-        """The reply, or a `Failure`: "busy" (try later), "rejected" (this request only), or "error" (all requests).
+        """Send a request, and return the server's reply or a `Failure`.
+
+        The failure's kind is "busy" (try later), "rejected" (only this request fails) or "error" (all requests fail).
+        If the request itself may be at fault, it is sent a second time after a control request has succeeded.
 
         Args:
-            fields: those of this request alone, such as its seed.
+            fields: the fields of this request alone, such as its seed.
+            attempts: this request's history, which is updated.
         """
         if self._needs_usage and self._lacks_usage:
             return Failure("error", "reports no token usage, so a token budget cannot be kept")
@@ -105,7 +111,7 @@ class ChatService:
                 self.answered_at, self._lacks_usage = time.monotonic(), not self.usage.total()
                 self._form.note_answered(prompt, fields)
                 return reply
-            if self._control is None or self._control.done():  # requests that fail together share one
+            if self._control is None or self._control.done():  # requests that fail together share one control
                 self._control = asyncio.ensure_future(self._send_control(prompt, fields))
             if (of_service := await asyncio.shield(self._control)) is not None:
                 attempts.num_failed = 0
@@ -117,7 +123,7 @@ class ChatService:
             total.update(_usage_of(reply_or_error))
 
     def _is_in_doubt(self, error: Exception, failure: Failure, attempts: Attempts) -> bool:
-        """Whether the request itself may be the cause."""
+        """Return whether the request itself, and not the service, may have caused the failure."""
         if failure.kind != "busy":
             return failure.kind == "rejected"
         if failure.retry_after_s >= _ENDLESS_PAUSE_S:
@@ -129,7 +135,7 @@ class ChatService:
         return attempts.num_failed >= MAX_SERVER_ERRORS and not may_compete
 
     async def _send_control(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Failure | None:
-        """None if the service works."""
+        """Send a short control request; return None if the service works, otherwise the service's `Failure`."""
         try:
             error = await self._form.probe(partial(_rejection, self.client), prompt, fields)
         except Unsupported as unsupported:
@@ -144,7 +150,10 @@ class ChatService:
 
 
 def _usage_of(reply: object) -> dict[str, int]:
-    """0 for an unknown count. Some providers count reasoning only in the total."""
+    """Return a reply's `prompt_tokens` and `completion_tokens`, with 0 for an unknown count.
+
+    Some providers count reasoning only in the total, so the completion is at least the total minus the prompt.
+    """
     usage = getattr(reply, "usage", None)
     counts = (str(getattr(usage, f"{kind}_tokens", 0)).removesuffix(".0") for kind in ("prompt", "completion", "total"))
     prompt, completion, total = (int(count) if count.isdecimal() else 0 for count in counts)
@@ -152,7 +161,11 @@ def _usage_of(reply: object) -> dict[str, int]:
 
 
 async def _rejection(client: ChatClient, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
-    """A `Try`, which raises errors that say nothing about the options. llama.cpp rejects some with status 500."""
+    """Send a probe request, and return the error with which the server rejects it, or None if it is answered.
+
+    Errors that say nothing about the options, such as an outage, are raised. A repeated status 500 counts as a
+    rejection, because llama.cpp rejects some options that way.
+    """
     for _ in range(_TRIES_OF_A_PROBE):
         try:
             await client.complete(prompt, fields)
@@ -167,7 +180,10 @@ async def _rejection(client: ChatClient, prompt: ChatPrompt, fields: Mapping[str
 
 
 def _failure(error: Exception) -> Failure:
-    """What the error means on its own. Only a wrong key and OpenAI's code for spent credit are beyond doubt."""
+    """Classify a request's error as a `Failure`, without the help of a control request.
+
+    Only a wrong API key and OpenAI's code for spent credit are beyond doubt.
+    """
     if _status(error) == 401 or getattr(error, "code", None) == "insufficient_quota":
         return Failure("error", describe(error))
     if isinstance(error, asyncio.TimeoutError):
