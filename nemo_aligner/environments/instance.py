@@ -1,4 +1,4 @@
-"""An instance of the user's environment class: its tools and the methods that the trainer calls."""
+"""Wraps an instance of the user's environment class: its tools, and the methods that the trainer calls."""
 
 import gc
 import inspect
@@ -21,16 +21,16 @@ _HOOKS = ("is_done", "reply_to", "close")
 
 
 class Instance:
-    """Wraps what `factory()` returns. Any of its methods may be asynchronous.
+    """The user's environment object, created by `factory()`. Any of its methods may be asynchronous.
 
     Attributes:
-        tools: its public methods with a docstring.
-        replies: it has `reply_to(text)`, which answers assistant messages that call no tool.
-        can_end: it can end an episode.
-        has_reward: it has `get_reward()`.
+        tools: the environment's public methods that have a docstring.
+        replies: whether the environment has `reply_to(text)`, which answers assistant messages that call no tool.
+        can_end: whether the environment can end an episode.
+        has_reward: whether the environment has `get_reward()`.
 
     Raises:
-        ConfigError: if it has no `reset`, or a method cannot be a tool.
+        ConfigError: if the environment has no `reset`, or a method cannot be a tool.
     """
 
     def __init__(self, source: Source, factory: Callable[[], Any]):
@@ -53,7 +53,7 @@ class Instance:
         self.has_reward = self._accepts("get_reward")
 
     def _accepts(self, name: str, *arguments: object) -> bool:
-        """Whether the class has a method that can be called with these arguments."""
+        """Return whether the environment's class has a method `name` that can be called with these arguments."""
         if not callable(getattr(type(self.environment), name, None)):
             return False
         try:
@@ -66,7 +66,7 @@ class Instance:
         return not self._methods.get(name) and self._accepts(name, *arguments)
 
     def warnings(self) -> list[str]:
-        """Signs that a docstring is missing, or is there by mistake."""
+        """Return warnings about methods whose docstring seems to be missing, or to be there by mistake."""
         kind = type(self.environment).__name__
         found = [
             f"{kind}.{name} has a docstring, so it is a tool and only the model calls it; remove the docstring if the "
@@ -80,7 +80,10 @@ class Instance:
         return found
 
     def reset(self, record: Mapping) -> str | None:
-        """Call `reset` with the columns that it takes. As in TRL, the chat is also passed as `prompt`."""
+        """Call the environment's `reset` with the record's columns that it takes, and return its result as text.
+
+        As in TRL, the chat is also passed as `prompt`.
+        """
         columns = user_columns(record)
         if "messages" in record:
             columns["prompt"] = record.get("prompt", record["messages"])
@@ -101,7 +104,7 @@ class Instance:
         return getattr(self.environment, "done", None) is True
 
     def reward(self) -> float | str | None:
-        """What `get_reward` returns, or why it failed; None if there is no reward."""
+        """Call `get_reward`, and return the reward, or a text that says why it failed; None if there is no reward."""
         if not self.has_reward:
             return None
         try:
@@ -127,12 +130,15 @@ class Instance:
 
 
 def settled(value: Any) -> Any:
-    """The result of a call that may have been asynchronous."""
+    """Return `value`, or if it is a coroutine, wait for it and return its result."""
     return wait_for(value) if inspect.iscoroutine(value) else value
 
 
 def as_text(value: Any) -> str | None:
-    """A result as the model reads it: text as it is, content blocks joined, anything else as JSON."""
+    """Convert a result of the user's code to the text that the model reads; None stays None.
+
+    A string is kept, content blocks are joined, and anything else becomes JSON.
+    """
     if value is None:
         return None
     if isinstance(value, list) and value and all(map(_is_content_block, value)):

@@ -1,4 +1,4 @@
-"""Tools of a Model Context Protocol (MCP) server, through the official SDK (the extra `mcp`)."""
+"""Provides the tools of a Model Context Protocol (MCP) server, through the official SDK (the extra `mcp`)."""
 
 import contextlib
 import functools
@@ -14,7 +14,7 @@ _URL = ("http://", "https://")
 
 
 def is_mcp(target: object) -> bool:
-    """Whether an entry of `tools` names a server: "mcp:COMMAND", "mcp:URL" or just the URL."""
+    """Return whether an entry of `tools` names an MCP server: "mcp:COMMAND", "mcp:URL" or just the URL."""
     return isinstance(target, str) and target.startswith((PREFIX, *_URL))
 
 
@@ -23,7 +23,7 @@ class ToolError(Exception):
 
 
 class McpUnavailable(Exception):
-    """No session could be opened. That is not the model's doing, so it ends the episode."""
+    """No session could be opened with the server. That is not the model's fault, so it ends the episode."""
 
 
 class McpServer:
@@ -50,7 +50,7 @@ class McpServer:
         self._session: tuple[Any, Any] | None = None
 
     def schemas(self) -> list[dict]:
-        """The server's tools in the format that chat templates take; ends the session.
+        """Return the schemas of the server's tools in the format that chat templates take, and end the session.
 
         Raises:
             ConfigError: if the server cannot be reached or has no tools.
@@ -74,7 +74,7 @@ class McpServer:
         return [{"type": "function", "function": function} for function in functions]
 
     def tool(self, schema: dict) -> Tool:
-        """The tool for one of `schemas()`."""
+        """Return a `Tool` that calls the server's tool with this schema, which comes from `schemas()`."""
         return Tool(schema, functools.partial(self._call, schema["function"]["name"]))
 
     def close(self) -> None:
@@ -95,7 +95,10 @@ class McpServer:
         return portal.call(functools.partial(getattr(client, method), *arguments, **keywords))
 
     def _connect(self) -> tuple[Any, Any]:
-        """The SDK is asynchronous, so the session lives in a thread with an event loop."""
+        """Open a session, and return its anyio portal and its MCP client.
+
+        The SDK is asynchronous, so the session lives in a thread with an event loop.
+        """
         import anyio.from_thread
         import mcp
 
@@ -110,7 +113,7 @@ class McpServer:
 
 
 def _innermost(error: Any) -> str:
-    """The SDK wraps errors in exception groups."""
+    """Describe the first innermost exception of `error`, since the SDK wraps errors in exception groups."""
     while getattr(error, "exceptions", None):
         error = error.exceptions[0]
     return str(error) if isinstance(error, McpUnavailable) else f"{type(error).__name__}: {error}"

@@ -37,10 +37,10 @@ _DRY_RUN = -1  # the number of the episode in `begun`
 
 @dataclass(eq=False)
 class _Slot:
-    """A worker with its instance.
+    """A worker process with its environment instance, which runs one episode at a time.
 
     Attributes:
-        name: of the environment, if there are several.
+        name: the environment's name, if there are several.
         episode: None if the slot is free, or will be once its request has returned.
         request: the method that is running.
         tool_names: the tools that the episode's prompt selects; None for all.
@@ -54,7 +54,9 @@ class _Slot:
 
 
 class EnvironmentPool(Environments):
-    """See `Environments`. After `close`, only the attributes can be used.
+    """Runs the environments and tools of many concurrent episodes, each in its own worker process.
+
+    It implements the protocol `Environments`. After `close`, only the attributes can be used.
 
     Attributes:
         tools: the schemas of all tools.
@@ -107,12 +109,12 @@ class EnvironmentPool(Environments):
         return result
 
     def needs_reward_added(self, functions: Collection[Signature]) -> bool:
-        """Whether there is a `get_reward` that none of these functions already calls."""
+        """Return whether an environment has a `get_reward` that none of these reward functions already calls."""
         used = {name for function in functions for name in function.environment_attributes or ()}
         return self.has_reward and used.isdisjoint(self._reward_methods)
 
     def prepare_for(self, functions: Collection[Signature]) -> None:
-        """End episodes as these reward functions need: call `get_reward`, and keep the instance alive."""
+        """Set whether ending an episode calls `get_reward` and keeps the instance alive, as these rewards need."""
         self.takes_reward = any(each.is_environment_reward for each in functions)
         self.keep_alive = any(each.environment_attributes is not None for each in functions)
 
@@ -139,10 +141,10 @@ class EnvironmentPool(Environments):
             )
 
     def begun(self, record: Mapping) -> EnvironmentState | None:
-        """A dry run: reset an environment with a prompt's record, and return what reward functions would receive.
+        """Reset an environment with a prompt's record as a dry run, and return the state that rewards would get.
 
         Raises:
-            ConfigError: if that fails.
+            ConfigError: if the dry run fails.
         """
         self.begin(_DRY_RUN, record, seed=0)
         opening = self._checked(self._next_answer(), "in a dry run with the first prompt, it")
@@ -195,7 +197,7 @@ class EnvironmentPool(Environments):
                 return found
 
     def _deliver(self, slot: _Slot, result: Any) -> list[tuple[int, Any]]:
-        """The episode with its result; nothing if it was dropped."""
+        """Process a worker's result, and return `[(episode, result)]`, or [] if the episode was dropped."""
         episode, request, slot.request = slot.episode, slot.request or "", None
         if isinstance(result, ConfigError):
             result = Failure("error", f"raised {result}")
@@ -215,7 +217,7 @@ class EnvironmentPool(Environments):
         return [(episode, result)]
 
     def _start_queued(self) -> None:
-        """Begin episodes while there are slots; one whose episode was dropped may still be busy."""
+        """Begin queued episodes while there are free slots. A slot whose episode was dropped may still be busy."""
         while self._queued and sum(map(_is_taken, self._slots.values())) < self.num_at_once:
             episode, record, seed = self._queued.popleft()
             name = self._environment_of(record)
@@ -226,7 +228,11 @@ class EnvironmentPool(Environments):
             self._submit(slot, "begin", name, columns, seed, retry_s)
 
     def _free_slot(self, name: str | None) -> _Slot:
-        """Prefer an existing instance; at the limit, a worker closes its instance of another environment."""
+        """Return a free slot for the environment `name`, preferably one that already has an instance of it.
+
+        Otherwise a new worker is forked. At the limit `num_at_once`, a free worker of another environment is taken
+        instead, and later closes its instance.
+        """
         free = [slot for slot in self._slots.values() if not _is_taken(slot)]
         slot = next((slot for slot in free if slot.name == name), None)
         if slot is None and len(self._slots) >= self.num_at_once:
@@ -246,11 +252,14 @@ class EnvironmentPool(Environments):
         self._workers.stop(slot.worker)
 
     def _selected_tools(self, record: Mapping) -> list[str] | None:
-        """The names in a prompt's column `tools`, a list of names or schemas; None if it selects no tools."""
+        """Return the tool names in a prompt's column `tools`, which is a list of names or schemas.
+
+        Returns None, which stands for all tools, if the column is not a list or names only unknown tools.
+        """
         if not isinstance(record.get("tools"), list):
             return None
         names, known = list(map(_name_of, record["tools"])), list(map(_name_of, self.tools))
-        if names and set(names).isdisjoint(known):  # such a column is data, as it was before it could select tools
+        if names and set(names).isdisjoint(known):  # such a column is ordinary data, not a selection of tools
             warn_once(f"the column `tools` of some prompts names none of the tools {known}, so they get all of them")
             return None
         return names
@@ -269,10 +278,12 @@ def _name_of(tool: Mapping | str) -> str:
 
 
 def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
-    """A new pool for the configured environment and tools, which the caller closes; None if there are none.
+    """Start and return a pool for the environment and tools in `settings`; None if there are none.
+
+    The caller closes the pool.
 
     Raises:
-        ConfigError: if they cannot be loaded.
+        ConfigError: if the environment or a tool cannot be loaded.
     """
     if not settings.is_in_use:
         return None
@@ -283,10 +294,12 @@ def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
 def with_tools(
     environment: Factory | str | None, tools: Sequence[Callable | str] | Callable | str, **settings
 ) -> EnvironmentPool:
-    """A class and functions, or their names, with the other `EnvironmentSettings`.
+    """Start and return a pool for an environment and tools, each given as a Python object or by name.
+
+    `settings` are the other fields of `EnvironmentSettings`. The caller closes the pool.
 
     Raises:
-        ConfigError: if they cannot be found or used.
+        ConfigError: if the environment or a tool cannot be found or used.
     """
     source = None if environment is None else _source(environment, "target")
     tools = [tools] if isinstance(tools, str) or callable(tools) else tools
@@ -297,7 +310,10 @@ def with_tools(
 def having_tools(
     environment: Factory | str | None = None, tools: Sequence[Callable | str] | Callable | str = (), **settings
 ) -> Iterator[EnvironmentPool | None]:
-    """Context manager in which the processes of these tools run, as of `with_tools`; gives None if there are none."""
+    """Yield a running pool for an environment and tools, and close it on exit; yield None if there are none.
+
+    Each is given as a Python object or by name. `settings` are the other fields of `EnvironmentSettings`.
+    """
     if environment is None and not tools:
         yield None
         return
@@ -309,7 +325,7 @@ def having_tools(
 
 
 def _functions(tools: Sequence[Callable | str]) -> list[Source]:
-    """Several functions of a file may share its path."""
+    """Return a `Source` for each tool. An entry such as "file.py:one,two" names several functions of one file."""
     sources = []
     for tool in tools:
         path, is_file, names = tool.rpartition(":") if isinstance(tool, str) and not is_mcp(tool) else ("", "", "")

@@ -1,4 +1,4 @@
-"""The section `model.rs.environment`."""
+"""The settings section `model.rs.environment`."""
 
 from typing import Literal
 
@@ -13,7 +13,7 @@ AddReward = bool | Literal["auto_0.5"] | None
 
 @dataclass(frozen=True)
 class EnvironmentSettings(Section):
-    """`environment`: tools and environments for multi-turn episodes."""
+    """The settings of the tools and environments for multi-turn episodes."""
 
     target: str | None = Field(
         None,

@@ -16,16 +16,17 @@ from pydantic.errors import PydanticSchemaGenerationError, PydanticUserError
 from nemo_aligner.rewards.find_function import Source
 
 NOT_TOOLS = ("reset", "get_reward")
-# A docstring's section on parameters, and one of these, as Google's style has them.
+# The heading of a Google-style docstring's section on parameters, and one entry of that section.
 _OF_PARAMETERS = re.compile(r"(?:Args|Arguments|Parameters):\s*")
 _PARAMETER = re.compile(r"^(\s*)\**(\w+)\s*(?:\([^)]*\))?:\s*(.*)$")
 
 
 @dataclass(frozen=True)
 class Tool:
-    """
+    """A tool that the model can call: its schema, and the function that runs it.
+
     Attributes:
-        schema: in the format that chat templates take.
+        schema: the tool's JSON schema, in the format that chat templates take.
         run: takes the arguments that the model wrote; returns the result, or a coroutine.
     """
 
@@ -38,10 +39,10 @@ class Tool:
 
 
 def function_tool(source: Source, function: Any, name: str | None = None) -> Tool:
-    """The tool for a function or bound method with a docstring.
+    """Build a `Tool` from a function or bound method, with a schema made from its signature and docstring.
 
     Raises:
-        ConfigError: one line with the key, its value and the fix.
+        ConfigError: if `function` cannot be a tool. The message is one line with the key, its value and the fix.
     """
     if inspect.isclass(function) or not callable(function):
         raise source.error("is not a function", "give a class as --environment (the setting `target`)")
@@ -68,7 +69,10 @@ def function_tool(source: Source, function: Any, name: str | None = None) -> Too
 
 
 def public_methods(kind: type) -> dict[str, bool]:
-    """The methods that could be tools, those of base classes first, and whether each has a docstring."""
+    """Return the names of a class's methods that could be tools, each mapped to whether it has a docstring.
+
+    The methods of base classes come first.
+    """
     names = dict.fromkeys(name for each in reversed(kind.__mro__[:-1]) for name in vars(each))
     return {
         name: bool((method.__doc__ or "").strip())
@@ -101,10 +105,10 @@ def _run(function: Callable, adapters: dict[str, TypeAdapter], given: dict[str, 
 def _parameter_type(
     source: Source, function: Callable, parameter: inspect.Parameter, definitions: dict[str, dict]
 ) -> tuple[dict, TypeAdapter]:
-    """The JSON schema and the validator of a parameter; without an annotation, any value is accepted.
+    """Return the JSON schema and the validator of a parameter; without an annotation, any value is accepted.
 
     Args:
-        definitions: the nested types of earlier parameters, whose names this one's must not reuse for other types.
+        definitions: the nested types of earlier parameters. This parameter's nested types are renamed on a conflict.
     """
     try:
         hint = get_type_hints(function, include_extras=True).get(parameter.name, Any)
@@ -130,7 +134,7 @@ def _adapter(hint: Any) -> TypeAdapter:
 
 
 def _read_docstring(text: str) -> tuple[str, dict[str, dict]]:
-    """What it says of the function, and of each parameter."""
+    """Parse a Google-style docstring into the function's description and each parameter's description."""
     about: list[str] = []
     parameters: dict[str, dict] = {}
     is_inside, indent, name = False, None, None

@@ -1,4 +1,4 @@
-"""Runs in the environment workers.
+"""The service that runs users' environments and tools inside the worker processes.
 
 A template process imports the user's modules once. Each environment lives in a fork of it, so hundreds start quickly,
 and one that hangs or crashes affects no other.
@@ -33,10 +33,10 @@ _BUGS = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 
 @dataclass(frozen=True)
 class Description:
-    """An environment before any episode.
+    """What is known about an environment before any episode: its tools, its reward methods and any warnings.
 
     Attributes:
-        tools: their schemas.
+        tools: the tools' schemas.
         reward_methods: `get_reward` and the methods and properties that call it; empty if there is none.
     """
 
@@ -46,7 +46,7 @@ class Description:
 
 
 class EnvironmentService(Service):
-    """Runs one episode after another.
+    """Runs one episode after another in a worker process, with the user's environment and tools.
 
     Args:
         source: names a class, a factory, or a dict of these by name; None if there are only standalone tools.
@@ -101,7 +101,7 @@ class EnvironmentService(Service):
     # In a fork
 
     def describe(self, name: str | None) -> Description:
-        """Create the instance, which later episodes reuse."""
+        """Create an instance of the environment `name`, which later episodes reuse, and return its description."""
         self._prepare(name)
         instance, schemas = self._instance, [tool.schema for tool in self._tools.values()]
         if instance is None:
@@ -110,7 +110,7 @@ class EnvironmentService(Service):
         return Description(schemas, methods, instance.warnings())
 
     def begin(self, name: str | None, record: Mapping, seed: int, retry_s: float) -> Opening | Failure:
-        """Reset the environment, retrying for up to `retry_s` seconds while a service behind it is busy."""
+        """Reset the environment, retrying for up to `retry_s` seconds while a service that it calls is busy."""
 
         def attempt() -> Opening | Failure:
             try:
@@ -127,7 +127,10 @@ class EnvironmentService(Service):
         return retry(attempt, retry_s)
 
     def call(self, calls: Sequence[Call]) -> tuple[Outcome, list[str]]:
-        """Run the calls in order; an exception is a call's result. Also returns the exceptions that look like bugs."""
+        """Run tool calls in order; return their outcome, and descriptions of the exceptions that look like bugs.
+
+        An exception that a tool raises becomes that call's result.
+        """
         texts, bugs, is_done = [], [], False
         for call in calls:
             if is_done:
@@ -151,7 +154,11 @@ class EnvironmentService(Service):
         return Outcome([] if reply is None else [reply], is_done, self._instance.is_marked_done)
 
     def end(self, keep_alive: bool, with_reward: bool) -> EnvironmentState | None:
-        """Finish the episode. With `keep_alive`, answer the queries of reward functions until the next request."""
+        """Finish the episode, and return the environment's state; None if there are only standalone tools.
+
+        With `with_reward`, the state includes the result of `get_reward`. With `keep_alive`, the worker answers the
+        queries of reward functions until the next request.
+        """
         for server in self._mcp_servers:
             server.close()
         if self._source is None or self._instance is None:
@@ -208,7 +215,7 @@ def _merged(source: Source, tools: Sequence[Tool]) -> dict[str, Tool]:
 
 
 def _seed(seed: int) -> None:
-    """Seed every imported generator, so that an episode is the same when a resumed run repeats it."""
+    """Seed `random`, and NumPy and torch if they are imported, so that a resumed run repeats an episode exactly."""
     random.seed(seed)
     if "numpy" in sys.modules:
         sys.modules["numpy"].random.seed(seed % 2**32)
