@@ -21,7 +21,11 @@ _NUM_TRIED = 100  # prompts, to find one with a response that can be trained on
 def first_example(
     dataset: Any, tokenizer: Any, responses: SampleSource | None, acceptance: Acceptance | None
 ) -> Example:
-    """The first prompt of a training set or, with given `responses`, the first that has one to train on."""
+    """Return an example to show of a training set: its first prompt, with a response if `responses` are given.
+
+    With `responses`, the example is the first prompt that has a trainable response. If none of the first 100 prompts
+    has one, the example is the last of these, without a response.
+    """
     for index in range(min(len(dataset), _NUM_TRIED)):
         item = dataset[index]
         prompt = Prompt(item["text"], index, dataset.record(index), is_stand_in=not item["loss_multiplier"])
@@ -36,7 +40,7 @@ def first_example(
 
 
 def example_of(rollout: Rollout, tokenizer: Any) -> Example:
-    """The texts of a rollout's tokens, cut where its loss mask changes."""
+    """Decode a rollout into an `Example`, whose text is split after the prompt and wherever the loss mask changes."""
     tokens, first = rollout.tokens.tolist(), len(rollout.before)
     in_loss = [(first + start, first + end) for start, end in rollout.own_parts if end > start]
     cuts = sorted({0, first, len(tokens), *(place for part in in_loss for place in part)})
@@ -49,10 +53,12 @@ def example_of(rollout: Rollout, tokenizer: Any) -> Example:
 
 
 class ExampleWatch:
-    """Completes the example of a start with the best response of its first step. Only global rank 0 shows or saves one.
+    """Shows one training example whenever a run starts or resumes. Only global rank 0 prints or saves it.
+
+    If the example has no response, the best selected response of the first step that has one is shown later.
 
     Args:
-        folder: of the run's rollouts, where the report finds the example.
+        folder: the run's rollouts folder, where the report finds the example.
     """
 
     def __init__(self, tokenizer: Any, folder: Path | None):
@@ -60,13 +66,21 @@ class ExampleWatch:
         self._has_prompt = self._lacks_response = False
 
     def show(self, example: Example | None) -> None:
-        """Before the first step. None waits for the first episode, which begins with more than its prompt."""
+        """Print and save `example`. Call this before the first step.
+
+        With None, the example is taken from the first episode instead, because an episode begins with more than its
+        prompt.
+        """
         self._lacks_response = example is None or example.num_in_loss == 0
         if example is not None:
             self._publish(example, example.lines())
 
     def look(self, kept: Sequence[Rollout], sampled: Sequence[Rollout], shows_reward: bool = True) -> None:
-        """At each step, with this replica's selected rollouts, and all of them."""
+        """Show the best trainable rollout in `kept` as the example, unless a response has been shown already.
+
+        Call this at each step. `kept` are this replica's selected rollouts, and `sampled` are all of its rollouts. If
+        none is trainable and no prompt has been shown yet, the first sampled prompt is shown.
+        """
         if not self._lacks_response:
             return
         if usable := [each for each in kept if each.is_fit]:

@@ -1,4 +1,4 @@
-"""How held-out prompts fare over a run: whether its model gets worse, and whether the run may end."""
+"""Tracks a run's validation results, to warn when the model gets worse and to decide on early stopping."""
 
 import math
 from dataclasses import dataclass
@@ -21,13 +21,13 @@ _COLUMNS = ["prompt", "problem", "reward"]
 
 @dataclass(frozen=True)
 class Validation:
-    """Rollouts of the model after `step` steps.
+    """The result of one validation of the model after `step` steps.
 
     Attributes:
-        rollouts: with the columns `prompt`, `problem` and `reward`.
-        finished: the share that was not cut off.
-        entropy: of the policy, in nats per token; NaN if it is not known.
-        is_loss: it is from `of_loss`.
+        rollouts: a table with the columns `prompt`, `problem` and `reward`.
+        finished: the share of the responses that were not truncated.
+        entropy: the policy's entropy, in nats per token; NaN if it is not known.
+        is_loss: whether the reward is a negated validation loss; see `of_loss`.
     """
 
     step: int
@@ -38,13 +38,13 @@ class Validation:
 
     @classmethod
     def of(cls, step: int, table: pd.DataFrame) -> Self:
-        """`table`: from `rollout_table`."""
+        """Build a validation from its table of rollouts, which comes from `rollout_table`."""
         entropy = -table.logprob.sum(min_count=1) / table.response_length.sum()
         return cls(step, table.filter(_COLUMNS), table.finished.mean(), entropy)
 
     @classmethod
     def of_loss(cls, step: int, loss: float) -> Self:
-        """Of SFT without a reward: the negated loss ranks the steps."""
+        """Build a validation for SFT without a reward, in which the negated loss is the reward that ranks steps."""
         return cls(step, pd.DataFrame({"prompt": [0], "problem": [0], "reward": [-loss]}), finished=1.0, is_loss=True)
 
     @property
@@ -53,23 +53,27 @@ class Validation:
 
 
 def logged_validations(rollouts: pd.DataFrame, folder: Path) -> list[Validation]:
-    """From a run's validation log, as `read_rollouts` has it; or else from the losses in its folder of logs."""
+    """Return a run's logged validations, one for each validated step.
+
+    `rollouts` is the validation log, from `read_rollouts`. If it is empty, the validation losses are read from the log
+    folder `folder` instead.
+    """
     if rollouts.empty:
         return [Validation.of_loss(step, loss) for step, loss in read_losses(folder).items()]
     return [Validation(step, of.filter(_COLUMNS), of.finished.mean()) for step, of in rollouts.groupby("step")]
 
 
 class HeldOutWatch:
-    """Follows the validations of a run over all of its starts."""
+    """Tracks a run's validations, also across resumes, for early stopping and to warn of a worse model."""
 
     def __init__(self, stop_at_reward: float | None = None, patience: int | None = None, num_sft_steps: int = 0):
-        """The first two arguments are settings of `LoopSettings`."""
+        """Begin without validations. `stop_at_reward` and `patience` are the early stopping `LoopSettings`."""
         self._stop_at_reward, self._patience, self._num_sft_steps = stop_at_reward, patience, num_sft_steps
         self.validations: list[Validation] = []
         self._has_fallen = False
 
     def restore(self, log: RolloutLog) -> None:
-        """Take up the validations of earlier starts, if they are logged. Collective over all ranks."""
+        """Load the validations that were logged before the run was resumed, if any. Collective over all ranks."""
         if log.folder is None:
             return
         earlier: list[list[Validation]] = [[]]
@@ -79,16 +83,18 @@ class HeldOutWatch:
         self.replay(earlier[0])
 
     def replay(self, validations: list[Validation]) -> None:
-        """Follow these validations in place of any others, without warnings."""
+        """Replace the recorded validations with `validations`, without logging warnings."""
         self.validations = []
         for validation in validations:
             self._add(validation)
 
     def look(self, validation: Validation, num_passes: float, lr: float, loses_truncated: bool = False) -> None:
-        """Warn if the model is worse than it was, once until there is a new best one.
+        """Record a validation, and warn if it is significantly worse than the best one so far.
+
+        The warning is not repeated until there is a new best validation.
 
         Args:
-            num_passes: over the training prompts, so far.
+            num_passes: the number of passes over the training prompts so far.
             lr: the learning rate.
             loses_truncated: many training responses were discarded because they were truncated.
         """
@@ -106,7 +112,7 @@ class HeldOutWatch:
             )
 
     def reason_to_stop(self) -> str | None:
-        """Why the run may end by its settings, in words."""
+        """Return a message if `stop_at_reward` or `patience` calls for early stopping; otherwise None."""
         if not self.validations:
             return None
         best, last = self._best(), self.validations[-1]
@@ -119,11 +125,15 @@ class HeldOutWatch:
         return None
 
     def _best(self) -> Validation:
-        """The first of those with the highest reward."""
+        """Return the validation with the highest reward, or the earliest one in a tie."""
         return max(self.validations, key=lambda each: -math.inf if math.isnan(each.reward) else each.reward)
 
     def _add(self, validation: Validation) -> tuple[Validation, float, float] | None:
-        """The best one before, and the change since with its error, if it is surely worse for the first time."""
+        """Record a validation, and return a comparison with the best earlier one if it is significantly worse.
+
+        The result is the best validation, the change in reward since then, and the standard error of that change. It is
+        None if there is no such drop, or if one was already returned since the best validation.
+        """
         best = self._best() if self.validations else validation
         self.validations.append(validation)
         change, error = difference(best.rollouts, validation.rollouts)

@@ -14,8 +14,8 @@ from nemo_aligner.report.verdict import remedy
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.words import step_name
 
-_MOST_MISSED = 8  # prompts of a label in a row
-_MASTERED = 0.75  # of the responses for another label
+_MOST_MISSED = 8  # consecutive prompts of one label without a good response
+_MASTERED = 0.75  # the share of good first responses at which a label counts as learned
 
 
 class LabelWatch:
@@ -29,7 +29,7 @@ class LabelWatch:
 
     Args:
         labels: None if no command has looked for them, as in a script; they are then found among the sampled prompts.
-        columns: from `candidate_columns`.
+        columns: the columns that may hold reference answers, from `candidate_columns`.
     """
 
     def __init__(self, labels: LabelSet | None, columns: Sequence[str], num_sft_steps: int):
@@ -39,7 +39,11 @@ class LabelWatch:
         self._is_off, self._has_warned = labels == LabelSet(), False
 
     def look(self, step: int, table: pd.DataFrame, rollouts: Sequence[Rollout]) -> None:
-        """Arguments as of `SelectionWatch.look`. Collective over the data-parallel group."""
+        """Count each label's prompts without a good response in this step, and warn if a label has been lost.
+
+        `table` has the step's rollouts on all replicas, from `rollout_table`, and `rollouts` are this replica's.
+        Collective over the data-parallel group.
+        """
         if self._is_off:
             return
         responses = list(chain(*of_all_replicas({self._response(each) for each in rollouts})))

@@ -1,4 +1,4 @@
-"""The metrics of a training step's or a validation's rollouts. Each function is collective over the replicas."""
+"""Computes the metrics of a training step's or a validation's rollouts. Each function is collective over replicas."""
 
 import math
 from collections.abc import Sequence
@@ -23,11 +23,12 @@ from nemo_aligner.sampling.selection import Acceptance
 
 @dataclass(frozen=True)
 class Measurement:
-    """
+    """The metrics of a training step or a validation, with the rollouts that they were computed from.
+
     Attributes:
-        rollouts: those of this replica that `summary` is about.
+        rollouts: this replica's rollouts that `summary` covers.
         table: all rollouts of all replicas, from `rollout_table`.
-        summary: as from `summarize`.
+        summary: the `rollout_metrics`, and one example rollout under the key `table`.
         details: further metrics, which depend on the selection or the threshold.
     """
 
@@ -46,10 +47,11 @@ class SampledStep:
     """The rollouts of a training step on this replica.
 
     Attributes:
-        chosen: those that were selected.
-        num_comparable: the samples that every prompt has. A hard prompt may get more, but weighs no more in metrics.
+        chosen: the rollouts that were selected.
+        num_comparable: the number of samples that every prompt has. A hard prompt may get more, but weighs no more in
+            metrics.
         max_samples: the k of pass@k. Samples beyond it are those of a retry.
-        is_supervised: the responses are the data's, not the model's.
+        is_supervised: the responses come from the dataset, not from the model.
     """
 
     rollouts: Sequence[Rollout]
@@ -62,17 +64,17 @@ class SampledStep:
 
     @property
     def scored(self) -> list[Rollout]:
-        """Without the surplus of adaptive sampling."""
+        """The rollouts that were sent for scoring, which excludes the surplus of adaptive sampling."""
         return [each for each in self.rollouts if each.reward is not None or "unjudged" in each.details]
 
     @property
     def kept(self) -> list[Rollout]:
-        """Logs offer these as examples to imitate."""
+        """The selected rollouts with a positive weight, which logs offer as examples to imitate."""
         return [each for each in self.chosen if each.weight > 0]
 
 
 def summarize(rollouts: Sequence[Rollout], tokenizer: Any) -> dict[str, Any]:
-    """`rollout_metrics` and, under `table`, the first rollout of this replica, if it has one."""
+    """Return the metrics of all replicas' rollouts, and under `table` this replica's first rollout, if it has one."""
     shown = {"table": example(rollouts[0], tokenizer)} if rollouts else {}
     return {**shown, **rollout_metrics(rollout_table(rollouts))}
 
@@ -100,7 +102,10 @@ def measure_step(step: SampledStep, acceptance: Acceptance | None, tokenizer: An
 def measure_validation(
     rollouts: Sequence[Rollout], num_per_prompt: int, acceptance: Acceptance | None, tokenizer: Any
 ) -> Measurement:
-    """Without a threshold, pass@k counts a reward of 1 as correct."""
+    """Compute the metrics of a validation's rollouts.
+
+    Without a threshold, pass@k counts a reward of at least 1 as correct.
+    """
     acceptance = acceptance or (Acceptance(at_least=1.0) if num_per_prompt > 1 else None)
     table = rollout_table(rollouts, (), acceptance)
     summary = {**rollout_metrics(table), "table": example(rollouts[0], tokenizer)}

@@ -1,4 +1,4 @@
-"""All that a trainer logs, shows and warns of. It never changes what is trained on."""
+"""Coordinates a trainer's logs, terminal output and warnings. It never changes what is trained on."""
 
 import contextlib
 import math
@@ -51,15 +51,15 @@ class MonitoredLoop(Protocol):
 
 
 class Monitor:
-    """Its methods are collective over the job.
+    """Logs a trainer's steps and validations, shows progress and warns. Its methods are collective over the job.
 
     Args:
         reward_names: the keys of `rs.rewards`.
-        folder: of the rollout logs; None writes none.
+        folder: the folder of the rollout logs; with None, no rollouts are logged.
         record_keys: the dataset columns that the reward takes.
         inference: context manager in which `loss` may be called.
-        loss: the forward-only loss of rollouts that all ranks have.
-        num_sft_steps: of the warm-up, which messages count apart from the other steps.
+        loss: returns the forward-only loss of rollouts that are replicated on all ranks.
+        num_sft_steps: the steps of the SFT warm-up, which messages count separately from the other steps.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class Monitor:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Context manager for all steps of a start."""
+        """Show the progress display while the training loop runs, and finish the logs and the report on exit."""
         with self.progress.shown():
             try:
                 yield
@@ -120,7 +120,7 @@ class Monitor:
                 self.page.finish()
 
     def resume(self, step: int, repeats_validation: bool) -> None:
-        """Set aside what an earlier start logged of steps that are repeated, and take up its validations."""
+        """Set aside the logs of the steps that a run resumed at `step` repeats, and load its earlier validations."""
         for split in ("sft", "train", TRAINED_ON):
             self.rollout_log.set_aside(split, step)
         for split in ("val", validation_loss.SPLIT):
@@ -130,7 +130,10 @@ class Monitor:
     # Training steps
 
     def before_update(self, step: SampledStep, sampled: Sequence[Rollout]) -> None:
-        """Show an example; and once, unless validation does it, keep some of `sampled` to measure drift on."""
+        """Show a training example if one is still due, and once keep some of `sampled` for measuring drift.
+
+        No rollouts are kept from a supervised step, or if validation measures the drift.
+        """
         self.example.look(step.chosen, step.rollouts, shows_reward=not step.is_supervised)
         if self._has_first_step or step.is_supervised or self._validation_measures_drift:
             return
@@ -148,11 +151,11 @@ class Monitor:
         metrics: dict,
         trained_among: Callable[[Sequence[Rollout]], list[Rollout]],
     ) -> None:
-        """Log the `sampled` rollouts and these metrics, and warn of what is wrong with them.
+        """Log a step's `sampled` rollouts and its `metrics`, and warn of any problems that they show.
 
         Args:
             split: "train" or "sft".
-            trained_among: those of the kept rollouts that reached the optimizer.
+            trained_among: takes the kept rollouts, and returns the ones that reached the optimizer.
         """
         own = {}
         self._step_in_words = _loss_in_words
@@ -170,7 +173,9 @@ class Monitor:
         source = "model" if not sampled.is_supervised else "answers" if split == "sft" else "file"
         self.selection.look(step, table, sampled.rollouts, source)
         if not sampled.is_supervised:
-            self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # which is said already
+            self.health.has_lost_to_truncation |= (
+                self.selection.kind == TRUNCATED
+            )  # which `selection` has already warned of
             self.health.look_at_truncation(table, sampled.num_comparable)
             self.health.look(step, measurement.metrics, table.reward)
             self.text.look(step, measurement.metrics, are_answers(sampled.scored, self.rollout_log.reward_columns))
@@ -182,9 +187,11 @@ class Monitor:
         note(f"{label:10} {self._step_in_words(loss)}{time_left}")
 
     def log_text(self, step: int, is_due: bool) -> None:
-        """Log how the responses have changed, if that `is_due`, and regularly in a run without validation.
+        """Log how the responses' length, repetition and drift have changed since the first step.
 
-        The terminal shows it only while they look like reward hacking.
+        This happens if `is_due`, and every ten steps in a run without validation.
+
+        The terminal shows the line only while the responses look like reward hacking.
         """
         if not (is_due or (self._loop.val_check_interval <= 0 and step % _STEPS_BETWEEN_TEXT_LINES == 0)):
             return
@@ -200,7 +207,11 @@ class Monitor:
     # Validation
 
     def add_validation(self, step: int, measurement: Measurement, is_plain_sample: bool) -> None:
-        """Log its rollouts. `is_plain_sample`: they were drawn from the unchanged distribution, so they show drift."""
+        """Write a validation's rollouts to the rollout log, and keep its measurement for `log_validation`.
+
+        `is_plain_sample` says that the rollouts were sampled from the model's unchanged distribution, so that they can
+        be used to measure drift.
+        """
         self.rollout_log.write("val", step, measurement.rollouts)
         self._validation = measurement, is_plain_sample
 
@@ -214,7 +225,10 @@ class Monitor:
         return self._validation is not None or self._validation_loss is not None
 
     def complete_validation(self, metrics: dict) -> dict:
-        """The metrics with the drift, which is measured once the KV cache is free."""
+        """Return the validation's metrics, with the drift from the starting model added if it can be measured.
+
+        The drift is measured here, once the KV cache is free.
+        """
         if self._validation is not None and self._validation[1]:
             first_ones = [each for each in self._validation[0].rollouts if each.number == 0]
             metrics = {**metrics, "distance_from_start": self._distance(self._first_validation, first_ones)}
@@ -222,10 +236,12 @@ class Monitor:
         return metrics
 
     def log_validation(self, step: int, metrics: dict | None, num_passes: float, lr: float) -> None:
-        """
+        """Print and log the pending validation's results, and warn if the model has become worse.
+
         Args:
-            metrics: what `run_validation` returned. None, from an override, stands for those that it was given.
-            num_passes: over the training prompts, so far.
+            metrics: what `run_validation` returned. If an override returns None, the metrics from
+                `complete_validation` are used.
+            num_passes: the number of passes over the training prompts so far.
         """
         metrics = self._validation_metrics if metrics is None else metrics
         validation, self._validation, self._validation_metrics = self._validation, None, {}

@@ -1,4 +1,4 @@
-"""The progress of a training run: which step it is in, what it does there, and how long the rest will take."""
+"""Shows the progress of a training run: its current step and activity, and the remaining time."""
 
 import contextlib
 import time
@@ -8,7 +8,10 @@ from nemo_aligner.words import duration_in_words, step_name
 
 
 class RunProgress:
-    """The SFT warm-up and rejection sampling each have a bar and a time of their own, as their steps differ."""
+    """The progress bar of a training run.
+
+    The SFT warm-up and rejection sampling each have their own bar and time estimate, because their steps differ.
+    """
 
     def __init__(self, num_sft_steps: int, is_shown: bool):
         self._num_sft_steps, self._is_shown = num_sft_steps, is_shown
@@ -16,17 +19,20 @@ class RunProgress:
         self._step_began_at = self._step_s = 0.0
 
     def shown(self) -> contextlib.AbstractContextManager[None]:
-        """Context manager for all steps of a start."""
+        """Return a context manager that shows a new progress display while the training loop runs."""
         self._progress, self._step_s = Progress("starting"), 0.0
         return self._progress.shown() if self._is_shown else contextlib.nullcontext()
 
     def begin(self, activity: str) -> None:
-        """Between two steps, such as "validation"."""
+        """Show `activity` as what the run is doing now, such as "validation" between two steps."""
         self._place = self._progress.text = activity
         self._progress.usual_silence_s = 0.0
 
     def begin_step(self, step: int, last_step: int | None) -> None:
-        """After `step` steps, counted as in the logs. `last_step` is None if it is not known yet."""
+        """Show that the next step has begun, and start timing it.
+
+        `step` is the number of completed steps, counted as in the logs. `last_step` is None if it is not known yet.
+        """
         first, last = (0, self._num_sft_steps) if step < self._num_sft_steps else (self._num_sft_steps, last_step)
         if step == first or not self._step_s:
             self._progress.restart(step - first)
@@ -40,7 +46,11 @@ class RunProgress:
         self._progress.text = f"{self._place}: {detail}"
 
     def end_step(self, step: int, last_step: int) -> str:
-        """Returns the end of the step's line: in a file, which has no bar, the time that is left."""
+        """Advance the progress bar, and return the remaining time as a suffix for the step's line.
+
+        The suffix is meant for output to a file, which has no bar. It is empty on a terminal, during the SFT warm-up,
+        and if less than 90 s are left.
+        """
         self._step_s = time.monotonic() - self._step_began_at
         self._progress.advance()
         if step <= self._num_sft_steps:

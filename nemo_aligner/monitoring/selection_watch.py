@@ -22,16 +22,17 @@ _STEPS_ON_LOWEST = 4  # in a row
 
 
 class SelectionWatch:
-    """Says each cause once.
+    """Warns when a step trains on nothing or on wrong answers, once for each cause.
 
     Args:
         has_tools: whether rollouts are episodes.
         selects_at_random: the run is a control experiment, which is meant to train on wrong answers.
-        skips_unsolved: a step then trains on wrong answers only if it has no better ones, which starts a run from 0.
+        skips_unsolved: the selection skips unsolved prompts. A step then trains on wrong answers only if it has no
+            better ones, which lets a run start from a reward of 0.
 
     Attributes:
         cause: why the last step trained on nothing, with the remedy; None if it trained.
-        kind: the same as a short name, such as `TRUNCATED`.
+        kind: a short name for `cause`, such as `TRUNCATED`.
     """
 
     def __init__(
@@ -51,11 +52,13 @@ class SelectionWatch:
         self.kind: str | None = None
 
     def look(self, step: int, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> None:
-        """
+        """Check a step's rollouts, and warn if it trained on nothing or on wrong answers, or if graders failed.
+
         Args:
             table: the step's rollouts on all replicas, from `rollout_table`.
-            rollouts: those of this replica.
-            source: of the responses: "model", "file", or "answers" for the reference answers of an SFT warm-up.
+            rollouts: the step's rollouts on this replica.
+            source: where the responses come from: "model", "file", or "answers" for the reference answers of an SFT
+                warm-up.
         """
         trained = table[(table.kept == 1) & (table.fit == 1)]
         name = step_name(step + 1, self._num_sft_steps)
@@ -107,7 +110,7 @@ class SelectionWatch:
 
     @property
     def is_stuck_on_lowest(self) -> bool:
-        """Whether each of the last steps has trained on a response with the lowest reward of this start."""
+        """Whether each of the last four steps trained on a response with the lowest reward since the (re)start."""
         return self._num_steps_on_lowest >= _STEPS_ON_LOWEST
 
     def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame, caveat: str) -> None:
@@ -126,7 +129,11 @@ class SelectionWatch:
             )
 
     def _cause(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
-        """The most common obstacle of the responses that reach the threshold, or of all if none does."""
+        """Return why a step trained on nothing, as a short name and a message.
+
+        The cause is the most common obstacle among the responses that reach the threshold, or among all responses if
+        none does.
+        """
         passing = table[table.passes == 1]
         rows, which = (passing, "correct responses") if len(passing) else (table, "responses")
         obstacles = {
@@ -182,7 +189,7 @@ class SelectionWatch:
 
 
 def _caveat(rollouts: Sequence[Rollout]) -> str:
-    """Follows the advice to use --sft-epochs."""
+    """Return the caveat to append to advice on --sft-epochs if any rollout has reasoning; otherwise ""."""
     return SFT_ENDS_REASONING * any(each.has_reasoning for each in rollouts)
 
 

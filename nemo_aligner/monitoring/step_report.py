@@ -1,4 +1,4 @@
-"""What is measured in a step, for the loggers and for the names of checkpoints."""
+"""Collects a step's measurements, for the loggers and for the names of checkpoints."""
 
 from typing import Any
 
@@ -14,10 +14,11 @@ MAX_TABLE_ROWS = 100
 
 
 class StepReport:
-    """
+    """Sends each step's metrics, times and memory peaks to the logger, and keeps them for ranking checkpoints.
+
     Attributes:
-        metrics: of the current step, by `train` and `val`.
-        tables: a rollout of each of the last steps, by the same.
+        metrics: the current step's metrics, under the keys `train` and `val`.
+        tables: one example rollout from each of the last steps, under the same keys.
     """
 
     def __init__(self, logger: Any, timer: StepClock, profile: StepProfile):
@@ -45,7 +46,7 @@ class StepReport:
         self.metrics[split] = {**own, **metrics}
 
     def measured(self) -> dict[str, torch.Tensor]:
-        """What a checkpoint may be named after and ranked by: the metrics and times of this step."""
+        """Return this step's metrics and times as tensors, by which a checkpoint may be named and ranked."""
         metrics = {
             f"{split}_{key}": value for split, of in self.metrics.items() for key, value in of.items() if key != "table"
         }
@@ -63,7 +64,10 @@ class StepReport:
 
 
 def table_of(split: str) -> property:
-    """One of the `tables` of a trainer's report as an attribute of its own, where scripts know it."""
+    """Return a property for a trainer class that gets and sets the report's table of example rollouts for `split`.
+
+    Scripts expect these tables as attributes of the trainer.
+    """
     return property(
         lambda trainer: trainer.monitor.report.tables[split],
         lambda trainer, table: trainer.monitor.report.tables.update({split: table}),

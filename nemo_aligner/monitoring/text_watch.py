@@ -1,4 +1,4 @@
-"""How a run's responses change in length and variety, and a warning when they degenerate while the reward rises."""
+"""Tracks the length and variety of a run's responses, and warns when they degenerate while the reward rises."""
 
 import math
 import re
@@ -27,7 +27,7 @@ _SHORTEST_TEXT = 8  # tokens; shorter responses are labels or numbers, which rep
 
 
 def repetition(rollouts: Sequence[Rollout]) -> float:
-    """The share of adjacent token pairs that repeat another one, within and across responses; NaN without pairs.
+    """Return the share of token bigrams that repeat another one, within and across responses; NaN without bigrams.
 
     It counts the last 64 tokens of up to 128 responses. Collective over the data-parallel group, and independent of
     its size.
@@ -45,7 +45,7 @@ def _last_tokens(rollout: Rollout) -> list[int]:
 
 @dataclass(frozen=True)
 class StepText:
-    """The responses of one step: their mean reward with its standard error, mean length in tokens, and `repetition`."""
+    """Statistics of one step's responses: mean reward, its standard error, mean length in tokens, and repetition."""
 
     step: int
     reward: float
@@ -54,7 +54,10 @@ class StepText:
     repetition: float
 
     def degeneration_since(self, first: "StepText") -> str | None:
-        """In words, if the responses are much less varied than the `first` ones, or of a very different length."""
+        """Describe how the responses have degenerated since the step `first`, or return None if they have not.
+
+        They have degenerated if they are much less varied, or of a very different length.
+        """
         if not first.length >= _SHORTEST_TEXT:
             return None
         if 1 - self.repetition < _LEAST_VARIETY * (1 - first.repetition):
@@ -65,7 +68,7 @@ class StepText:
 
 
 def are_answers(rollouts: Sequence[Rollout], columns: Sequence[str]) -> bool:
-    """Whether these logged responses are answers of the kind that their references have, and so may well be alike.
+    """Return whether the responses are answers of the same kind as their references, and so may rightly be alike.
 
     They are if most prompts have a response with the words of the reference, or if responses and references are short.
     """
@@ -85,7 +88,11 @@ def _words(text: str) -> list[str]:
 
 
 def remedy_for_hacking(threshold: float | None, is_sum: bool, kl_penalty: float) -> str | None:
-    """What to advise a run with these settings; None if it trains on correct responses, which may well be alike."""
+    """Return the advice for a warning of reward hacking in a run with these settings.
+
+    Returns None if the run trains only on correct responses, which may rightly be alike. That is assumed if the
+    threshold is 1 and the reward is not a sum of several (`is_sum`).
+    """
     if threshold == 1 and not is_sum:
         return None
     penalty = f"a --kl-penalty above {kl_penalty:g}" if kl_penalty else "--kl-penalty"
@@ -96,7 +103,7 @@ class TextWatch:
     """Compares each step's responses with those of the run's first step of rejection sampling.
 
     Args:
-        folder: where the first step's figures are kept for later starts of the run; None keeps them in memory.
+        folder: where the first step's figures are saved for resuming the run; None keeps them in memory.
         remedy: what the warning advises; None never warns.
 
     Attributes:
@@ -111,10 +118,12 @@ class TextWatch:
         self._has_warned = self.suspects_hacking = False
 
     def look(self, step: int, metrics: Mapping[str, float], may_be_alike: bool = False) -> None:
-        """Take the metrics of the responses that were sampled after `step` steps. Only global rank 0 keeps a file.
+        """Record the metrics of the responses sampled after `step` steps, and warn once of possible reward hacking.
+
+        Only global rank 0 saves the first step's figures to a file.
 
         Args:
-            may_be_alike: from `are_answers`.
+            may_be_alike: the responses may rightly be alike (see `are_answers`), so there is no warning.
         """
         names = ("global_rewards", "global_rewards_stderr", "global_response_lengths_mean", "repetition")
         now = self._last = StepText(step, *(float(metrics.get(name, math.nan)) for name in names))
@@ -131,7 +140,10 @@ class TextWatch:
             )
 
     def in_words(self, drift: float) -> str | None:
-        """A line on the last step's responses; None before the first. `drift` is in nats per token, or NaN."""
+        """Return a log line with the responses' length and repetition at the first and last step, and the drift.
+
+        Returns None before the first step. `drift` is in nats per token, or NaN.
+        """
         if self._first is None or self._last is None:
             return None
         ends = [self._last] if self._first.step == self._last.step else [self._first, self._last]
