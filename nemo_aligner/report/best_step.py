@@ -1,4 +1,4 @@
-"""Which step of a run was best on its held-out prompts, and how sure that is."""
+"""Finds the step of a run that was best on the validation set, and says how significant the differences are."""
 
 import re
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ _STEP = re.compile(r"\bstep=(\d+)")
 
 
 def best_checkpoint(run: Path) -> Path | None:
-    """The checkpoint that a run has kept as its best, by the metric that it ranks them by, which is in their names."""
+    """Return the path of a run's best checkpoint, by the ranking metric in the checkpoints' names, or None."""
     ranking = _settings_of(run).get("exp_manager", {}).get("checkpoint_callback_params") or {}
     value = re.compile(rf"{re.escape(ranking.get('monitor', 'val_global_rewards'))}=(-?\d+(?:\.\d+)?)")
     sign = -1 if ranking.get("mode") == "min" else 1
@@ -29,7 +29,7 @@ def best_checkpoint(run: Path) -> Path | None:
 
 
 def sft_steps_of(run: Path) -> int:
-    """The length of the run's SFT warm-up."""
+    """Return the number of steps in a run's SFT warm-up."""
     return _settings_of(run).get("model", {}).get("rs", {}).get("sft_steps") or 0
 
 
@@ -39,7 +39,7 @@ def _settings_of(run: Path) -> dict:
 
 
 def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]:
-    """Mean change of the reward over the prompts that both have, and its standard error.
+    """Return the mean change in reward over the prompts that both tables have, and its standard error.
 
     Each prompt is compared with itself, so how hard prompts are does not count towards the error.
     """
@@ -48,9 +48,12 @@ def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]
 
 
 def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
-    """Lines for the terminal: several if the last step is worse than the best; one for a tie, or a better start.
+    """Return lines for the terminal that compare a run's best step with its last step and with the start.
 
-    The best step is that of the checkpoint that was kept or, without one, that with the highest reward.
+    There are several lines if the best and the last step differ in reward, and one if they tie. If the last step is the
+    best, there is one line if the start was better, and otherwise none.
+
+    The best step is the step of the best checkpoint or, without one, the step with the highest reward.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
@@ -79,7 +82,10 @@ def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> l
 
 
 def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
-    """A line that tells the gain of an SFT warm-up from that of rejection sampling; none without both validations."""
+    """Return a line with the reward after the SFT warm-up, and how much rejection sampling then changed it.
+
+    The list is empty unless there is a validation at the end of the warm-up and a later one.
+    """
     if heldout.empty or not 0 < num_sft_steps < heldout.step.max() or num_sft_steps not in heldout.step.values:
         return []
     warm, last = (heldout[heldout.step == step] for step in (num_sft_steps, heldout.step.max()))
@@ -90,7 +96,8 @@ def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
 def shares_of_gain(validations: Mapping[int, pd.DataFrame], num_sft_steps: int) -> list[str]:
     """Return a sentence on how much of the change in reward came from the SFT warm-up, and how much from later steps.
 
-    There is none unless the rollouts of the validations, by step, include the start, the warm-up's end and a later one.
+    `validations` has the rollouts by step. The list is empty unless it includes the start, the end of the warm-up and a
+    later step.
     """
     if not ({0, num_sft_steps} <= validations.keys() and 0 < num_sft_steps < max(validations)):
         return []
@@ -103,7 +110,7 @@ def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
     """Say why a classifier's warm-up should be longer; None unless it has unused rows and was still improving.
 
     The end of the warm-up is compared with the validation nearest to its middle, or with the start if it has had none.
-    The arguments are those of `reasons_to_continue`.
+    `heldout` has the rollouts of all validations. The run has trained on `num_seen` of an epoch's `num_prompts` rows.
     """
     if "answered" not in heldout or num_seen >= num_prompts or not num_sft_steps:
         return None
@@ -123,11 +130,11 @@ def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
 
 
 def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:
-    """Why more steps may help, in words; nothing if the validation reward is perfect, has fallen or stays 0.
+    """Return phrases that say why more steps may help; none if the validation reward is perfect, fell or stays 0.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.
-        num_seen, num_prompts: prompts that the run has trained on, and those of an epoch.
+        num_seen, num_prompts: the number of prompts that the run has trained on, and the number in one epoch.
         num_sft_steps: steps of the SFT warm-up. Their gains are ignored, because further steps would not be SFT.
     """
     reasons = []

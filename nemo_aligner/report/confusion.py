@@ -1,4 +1,4 @@
-"""The label that each response names, and the tables that compare it with the reference."""
+"""Builds the tables that compare the label in each response with the reference: rewards, accuracy and confusions."""
 
 import math
 import shutil
@@ -28,13 +28,14 @@ class Section(NamedTuple):
 
 
 def label_sections(models: Mapping[str, pd.DataFrame], keeps_all: bool = True) -> list[Section]:
-    """Return the reward by label, the accuracies and the confusions.
+    """Return the report's tables of the reward by label, the accuracies and the confusions.
 
     Without a label set, there is only the first table, and only if a few references repeat.
 
     Args:
         models: the rollouts of each model or validation, from `with_labels`.
-        keeps_all: of many labels, the table of rewards has the last model's worst; this gives the others as `folded`.
+        keeps_all: with many labels, the table of rewards shows only the last model's worst labels. If true, the other
+            labels are kept as `folded`.
     """
     models = {name: table[table.reference.notna()] for name, table in models.items() if "reference" in table}
     models = {name: table for name, table in models.items() if len(table)}
@@ -64,7 +65,7 @@ def label_sections(models: Mapping[str, pd.DataFrame], keeps_all: bool = True) -
 
 
 def labels_in_words(models: Mapping[str, pd.DataFrame]) -> list[str]:
-    """Return `label_sections` as lines for the terminal."""
+    """Return the tables of the reward by label, the accuracies and the confusions as lines for the terminal."""
     lines, width = [], shutil.get_terminal_size((120, 0)).columns
     for heading, table, note, _ in label_sections(models, keeps_all=False):
         rows = [row.rstrip(" \\") for row in table.to_string(line_width=width).splitlines()]
@@ -160,7 +161,7 @@ def _matrix(name: str, rollouts: pd.DataFrame, counts: pd.Series) -> Section:
 
 
 def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
-    """Yield the table of the labels that are most often given for another one. Of a run, only its last model counts."""
+    """Yield a table of the most frequent confusions between labels, if any. For a run, only its last model counts."""
     models = {"after": models["after"]} if models.keys() == {"before", "after"} else models
     names, rows = [], []
     for name, table in models.items():

@@ -13,11 +13,12 @@ _NUM_FIRST = 55  # characters
 
 @dataclass(frozen=True)
 class Example:
-    """
+    """The text of one training example, split into the pieces that the loss does and does not cover.
+
     Attributes:
         pieces: consecutive texts with their special tokens, each with whether the loss covers it. The first is the
             prompt; it is the only one as long as there is no response.
-        num_in_prompt, num_in_loss: tokens.
+        num_in_prompt, num_in_loss: the number of tokens in the prompt, and the number that the loss covers.
     """
 
     pieces: Sequence[tuple[str, bool]]
@@ -38,7 +39,10 @@ class Example:
         return [text for text, is_in_loss in self.pieces if is_in_loss]
 
     def lines(self, with_prompt: bool = True, reward: float | None = None) -> list[str]:
-        """For the terminal: one for the prompt, and one for the loss, with any `reward` of the response."""
+        """Return lines for the terminal that show the prompt, if `with_prompt`, and the text that the loss covers.
+
+        The second line includes the response's `reward`, if one is given.
+        """
         prompt = f"model sees {_quoted(self.prompt, 2 * _NUM_FIRST)} ({counted(self.num_in_prompt, 'token')})"
         lines = [prompt] if with_prompt else []
         if turns := self.in_loss:
@@ -55,17 +59,20 @@ class Example:
 
     @classmethod
     def read(cls, folder: Path) -> "Example | None":
-        """None for a run from before 0.7.0."""
+        """Read the example saved in `folder`; return None if there is none, as for a run from before 0.7.0."""
         if not (saved := read_record(folder / _FILE)):
             return None
         return cls([tuple(piece) for piece in saved["pieces"]], saved["num_in_prompt"], saved["num_in_loss"])
 
 
 def visible(text: str, kept: str = "") -> str:
-    """With escapes for line breaks and other characters that a terminal would not show, except those in `kept`."""
+    """Return `text` with line breaks and other unprintable characters escaped, except the characters in `kept`."""
     return "".join(each if each.isprintable() or each in kept else repr(each)[1:-1] for each in text)
 
 
 def _quoted(text: str, num_last: int) -> str:
-    """The text's beginning, and more of its end, which is where a prompt has its question."""
+    """Return `text` escaped and in quotes, shortened to its beginning and its last `num_last` characters.
+
+    The end is kept because that is where a prompt has its question.
+    """
     return f"'{shortened(visible(text[:1000] + text[1000:][-1000:]), _NUM_FIRST, num_last)}'"

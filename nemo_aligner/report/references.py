@@ -1,4 +1,4 @@
-"""The short forms in which a report compares references and responses, and the columns that a run saves for it."""
+"""Shortens references and responses for comparison in a report, and saves a run's reference columns and labels."""
 
 import zlib
 from collections.abc import Collection, Mapping
@@ -13,13 +13,16 @@ _LONGEST = 60  # characters
 
 
 def reference_of(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """The `short_form` of the `reference_text`."""
+    """Return a record's reference answer, normalized and shortened for comparison; None if it has none."""
     text = reference_text(record, columns)
     return None if text is None else short_form(text)
 
 
 def short_form(text: str) -> str:
-    """Return the `label_key` of a text. Of a long one, only the two ends and a checksum are kept."""
+    """Return a text normalized for comparing labels, without case, quotes, emphasis and final punctuation.
+
+    If more than 60 characters remain, only the two ends and a checksum are kept.
+    """
     plain = label_key(text.encode(errors="replace").decode())  # Arrow rejects surrogates
     if len(plain) <= _LONGEST:
         return plain
@@ -32,12 +35,15 @@ def is_shortened(short: str) -> bool:
 
 
 def save_references(rollouts: Path, columns: list[str], labels: LabelSet | None) -> None:
-    """Save the `candidate_columns` and the label set in a run's folder `rollouts`, for its readers. Raises OSError."""
+    """Save the columns that may hold references, and the label set, in a run's folder `rollouts`. Raises OSError."""
     if (columns, labels) != read_references(rollouts):
         write_record(rollouts / _FILE, {"columns": columns, "label_set": None if labels is None else labels.saved()})
 
 
 def read_references(rollouts: Path) -> tuple[list[str], LabelSet | None]:
-    """Return what `save_references` has saved. Versions before 0.10.0 saved no label set."""
+    """Return the reference columns and the label set saved in a run's folder `rollouts`.
+
+    Versions before 0.10.0 saved no label set.
+    """
     record = read_record(rollouts / _FILE)
     return record.get("columns", []), LabelSet.from_saved(record.get("label_set"))

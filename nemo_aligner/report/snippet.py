@@ -56,7 +56,7 @@ def usage_section(run: Path) -> dict[str, Any] | None:
 
 
 def _first_lines(run: Path) -> Iterator[tuple[str, dict]]:
-    """Yield the first line of each of the run's logs, the validation's first, with the name of its split."""
+    """Yield the split's name and the first line of each of a run's rollout logs, beginning with validation."""
     for split, name in (("val", "validation"), ("train", "training"), ("sft", "training")):
         for path in sorted((run / "rollouts").glob(f"{split}_rank*.jsonl")):
             with open(path, "rb") as file:
@@ -65,7 +65,7 @@ def _first_lines(run: Path) -> Iterator[tuple[str, dict]]:
 
 
 def _loading(run: Path, output: str | None) -> list[str]:
-    """Return the lines of code that load the export. If the run writes none, they make a temporary one."""
+    """Return lines of code that load the exported model. If the run exports none, they make a temporary export."""
     imports = "from transformers import AutoModelForCausalLM, AutoTokenizer"
     loading = "tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)"
     if output is not None:

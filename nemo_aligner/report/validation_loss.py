@@ -1,4 +1,4 @@
-"""The validation losses of an SFT run without a reward: its log, and the lines with which it ends."""
+"""Reads the validation losses of an SFT run without a reward, and summarizes them for the end of the run."""
 
 import json
 from pathlib import Path
@@ -11,14 +11,20 @@ SPLIT = "validation_loss"  # among the logs in a run's folder `rollouts`
 
 
 def read_losses(rollouts: Path) -> pd.Series:
-    """Nats per trained token, by the number of steps that were done; empty for other runs."""
+    """Return the logged validation losses in nats per trained token, indexed by the number of completed steps.
+
+    The series is empty for a run that logs no validation loss.
+    """
     path = rollouts / f"{SPLIT}_rank0.jsonl"
     lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []  # a run may be writing the last one
     return pd.Series({each["step"]: each["loss"] for each in map(json.loads, lines)}, dtype=float).dropna()
 
 
 def losses_in_words(losses: pd.Series) -> list[str]:
-    """The first and the last loss, the best step unless it is the last, and whether the start was better."""
+    """Return lines for the terminal that summarize the validation losses.
+
+    They give the first and the last loss, the best step unless it is the last, and a warning if the start was best.
+    """
     if losses.empty:
         return []
     ends = losses.iloc[[0, -1]] if len(losses) > 1 else losses
@@ -33,12 +39,12 @@ def losses_in_words(losses: pd.Series) -> list[str]:
 
 
 def best_step(losses: pd.Series) -> int:
-    """That of the best checkpoint; the start has none."""
+    """Return the step with the lowest validation loss. Step 0 has no checkpoint, and counts only if it is alone."""
     return losses[losses.index > 0].idxmin() if losses.index[-1] > 0 else 0
 
 
 def reasons_to_continue_sft(losses: pd.Series) -> list[str]:
-    """Why more steps may help, in words; nothing unless the last loss is the lowest."""
+    """Return a phrase that says why more SFT steps may help; [] unless the last validation loss is the lowest."""
     if len(losses) < 2 or losses.idxmin() != losses.index[-1]:
         return []
     return [f"the validation loss fell by {losses.iloc[-2] - losses.iloc[-1]:.4f} since step {losses.index[-2]}"]

@@ -1,6 +1,6 @@
-"""The cautions about a model whose mean reward hides that it ignores its labels.
+"""Words the warnings about a model whose mean reward hides that it ignores its labels.
 
-The tables are those of `read_rollouts`. With a label set, they also have the columns of `with_labels`.
+The rollout tables come from `read_rollouts`. With a label set, they also have the columns of `with_labels`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -36,7 +36,10 @@ _LEAST_GAP = 0.25  # between the median rewards of two references, relative to t
 
 
 def before_and_after(heldout: pd.DataFrame) -> dict[str, pd.DataFrame]:
-    """A run's first and last validation, or its only one."""
+    """Return the rollouts of a run's first and last validation, under the keys "before" and "after".
+
+    A single validation is "before" if it was at step 0, and otherwise "after".
+    """
     if (both := first_and_last(heldout)) is not None:
         return dict(zip(("before", "after"), both, strict=True))
     return {} if heldout.empty else {"after" if heldout.step.max() else "before": heldout}
@@ -101,7 +104,7 @@ def no_labels(rollouts: pd.DataFrame) -> str | None:
 
 
 def remedy(model_reasons: bool) -> str:
-    """What to do about a `collapse`."""
+    """Return the advice for a model that has collapsed to one answer, with a caveat about SFT if the model reasons."""
     return _REMEDY + SFT_ENDS_REASONING * model_reasons
 
 
@@ -110,7 +113,11 @@ def has_reasoning(rollouts: pd.DataFrame) -> bool:
 
 
 def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
-    """Lines with the remedy if the last validation shows `no_labels`, `several_labels` or a `collapse`."""
+    """Return warning lines, with remedies, about the answers in a run's last validation.
+
+    They cover answers that are no label, rewarded answers with several labels, and a collapse to one answer or a
+    failure on certain references.
+    """
     if (last := before_and_after(heldout).get("after")) is None:
         return []
     lines, of_reasoning = [], SFT_ENDS_REASONING * has_reasoning(last)
@@ -124,7 +131,7 @@ def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
 
 
 def no_gain(heldout: pd.DataFrame) -> list[str]:
-    """A line if a run's last validation is not surely better than the one before training."""
+    """Return a warning line if the last validation is not significantly better than the one before training."""
     if (both := first_and_last(heldout)) is None or heldout.step.min() > 0:
         return []
     change, error = difference(*both)
@@ -135,7 +142,11 @@ def no_gain(heldout: pd.DataFrame) -> list[str]:
 
 
 def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
-    """A line for each model of an evaluation that shows `no_labels`, `several_labels` or a `collapse`."""
+    """Yield warning lines about the answers of each model in an evaluation, and then the remedy for a collapse.
+
+    They cover answers that are no label, rewarded answers with several labels, and a collapse to one answer or a
+    failure on certain references.
+    """
     for name, rollouts in models.items():
         if words := no_labels(rollouts):
             yield f"caution    {name} {words}"
@@ -148,7 +159,11 @@ def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
 
 
 def _one_answer(rollouts: pd.DataFrame) -> str | None:
-    """A good model also gives one answer to most prompts if their labels are imbalanced, but not to the others."""
+    """Return a phrase if the model gives one answer to nearly all prompts, whatever the reference; else None.
+
+    With imbalanced labels, a good model also gives one answer to most prompts, but not to the prompts with other
+    references, so these are checked separately.
+    """
     answer = rollouts.said.mode()[0]
     gives_it = rollouts.said == answer
     others = rollouts.reference != rollouts.reference[gives_it].mode()[0]
@@ -162,7 +177,10 @@ def _one_answer(rollouts: pd.DataFrame) -> str | None:
 
 
 def _one_answer_by_rewards(rollouts: pd.DataFrame) -> str | None:
-    """Without references, different rewards for the same answer show that the prompts ask for different ones."""
+    """Return a phrase if all responses are the same answer but earn different rewards; otherwise None.
+
+    Without references, different rewards for the same answer show that the prompts ask for different answers.
+    """
     num_lower = rollouts.prompt[rollouts.reward < rollouts.reward.max()].nunique()
     if num_lower < _FEWEST_PROMPTS or rollouts.said.nunique() > 1:  # another answer may be that of a rare label
         return None
