@@ -28,17 +28,17 @@ class Failure:
 
 
 def failed(result: object, *kinds: str) -> bool:
-    """Whether `result` is a `Failure` of one of these kinds."""
+    """Return whether `result` is a `Failure` of one of these kinds."""
     return isinstance(result, Failure) and result.kind in kinds
 
 
 def describe(error: BaseException) -> str:
-    """An exception as the reason of a `Failure`."""
+    """Return an exception as one line, "raised TypeName: message", for the reason of a `Failure`."""
     return one_line(f"raised {type(error).__name__}: {error}")
 
 
 def location(error: BaseException) -> str:
-    """The innermost line of the user's own files in the traceback, as " (file.py, line 3)"; empty if there is none."""
+    """Return the traceback's innermost line in the user's own files, as " (file.py, line 3)"; "" if there is none."""
     libraries = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[1]))
     frames = [
         frame

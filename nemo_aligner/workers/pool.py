@@ -50,7 +50,7 @@ class Worker:
 
 
 class WorkerPool:
-    """Workers that each run a copy of `service`, one request at a time.
+    """A pool of worker processes that each run a copy of `service`, one request at a time.
 
     Use a pool from one thread; only `close` may be called from another.
 
@@ -77,7 +77,7 @@ class WorkerPool:
         return self._add(Worker(ours, process.pid, process.wait))
 
     def fork(self, parent: Worker | None = None) -> Worker:
-        """Start a worker as a copy of the idle worker `parent`, with all that it has imported, or of this process."""
+        """Start a worker as a fork of the idle worker `parent`, with all its imports, or else of this process."""
         ours, theirs = Pipe()
         if parent is not None:
             with contextlib.suppress(OSError):  # the first request reports it
@@ -106,7 +106,10 @@ class WorkerPool:
             worker.connection.send((method, arguments))
 
     def results(self, timeout_s: float) -> list[tuple[Worker, Any]]:
-        """The finished requests, each with its value or `Failure`. Waits up to `timeout_s` for the first one."""
+        """Return each worker whose request has finished, with its value or `Failure`.
+
+        Waits up to `timeout_s` seconds for the first result.
+        """
         deadline = time.monotonic() + timeout_s
         while True:
             found = self._collect(self._busy, deadline - time.monotonic())
@@ -181,7 +184,10 @@ class WorkerPool:
         return found
 
     def _read(self, worker: Worker) -> list[Any]:
-        """The next message, in a list; empty if it was the process id, which every worker sends first."""
+        """Receive a worker's next message, and return it in a list.
+
+        Every worker first sends its process id. That message is stored in `worker`, and the list is then empty.
+        """
         message = worker.connection.recv()
         if worker.has_started:
             return [message]

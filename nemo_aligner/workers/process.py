@@ -1,4 +1,4 @@
-"""Starts a worker in a new interpreter: its environment variables and its output. Imports neither torch nor NeMo."""
+"""Starts a worker in a new interpreter, sets its environment and relays its output. Imports neither torch nor NeMo."""
 
 import importlib
 import os
@@ -21,7 +21,9 @@ _selected_gpu = 0  # by the main thread, when it last started a worker
 
 
 class SpawnedProcess:
-    """Runs `service.main` in its own session, so that Ctrl-C reaches only this process, which then stops the worker.
+    """A worker process that runs `service.main` in a new interpreter.
+
+    It has its own session, so that Ctrl-C reaches only the parent process, which then stops the worker.
 
     Args:
         variables: environment variables to add to those of this process.
@@ -51,7 +53,7 @@ class SpawnedProcess:
             self._relay.start()
 
     def wait(self) -> int:
-        """The exit code; negative for a signal."""
+        """Wait for the process to end, and return its exit code, which is negative for a signal."""
         code = self._process.wait()
         if self._relay is not None:
             self._relay.join(_LAST_LINES_S)
@@ -59,26 +61,29 @@ class SpawnedProcess:
 
 
 def _relay(output: BinaryIO, write: Callable[[str], None]) -> None:
-    """Line by line, so that workers do not write into each other's lines. A progress bar's lines end with "\\r"."""
+    """Pass a worker's output to `write` line by line, so that workers do not write into each other's lines.
+
+    A progress bar's lines end with "\\r".
+    """
     with TextIOWrapper(output, "utf-8", "replace", newline="") as lines:
         for line in lines:
             write(line if line.endswith(("\n", "\r")) else f"{line}\n")
 
 
 def place_on_node() -> int:
-    """The number of this process among those of a job on this machine."""
+    """Return this process's local rank, as the launcher's environment variables give it; 0 without a launcher."""
     return int(next(filter(None, map(os.environ.get, _LOCAL_RANKS)), 0))
 
 
 def environment_outside_the_job() -> dict[str, str]:
-    """This process's, without its place in a distributed job."""
+    """Return this process's environment variables, without those of a distributed job, such as `RANK`."""
     return {name: value for name, value in os.environ.items() if not name.startswith(_OF_THE_JOB)}
 
 
 def _worker_environment() -> dict[str, str]:
-    """This process's, without its place in a distributed job, and with its own GPU as the first one.
+    """Return the environment variables for a worker: no distributed job, and this process's GPU listed first.
 
-    So `cuda` means the same GPU in both, and libraries that join a job when they find one, such as accelerate, do not.
+    `cuda` then means the same GPU in both processes, and libraries such as accelerate find no distributed job to join.
     """
     own = environment_outside_the_job()
     own.setdefault("PYTHONUNBUFFERED", "1")  # so that what it prints appears at once, also through a pipe
@@ -93,13 +98,16 @@ def _worker_environment() -> dict[str, str]:
 
 
 def index_in_worker(index: int) -> int:
-    """The index that a worker process has for the GPU with this index in the command that started it."""
+    """Convert a GPU's index in the command that started this worker to the GPU's index inside the worker."""
     first = int(os.environ.get(_FIRST_GPU, 0))
     return 0 if index == first else index + (index < first)
 
 
 def _own_gpu(cuda: ModuleType) -> int:
-    """The GPU that this process has selected, or will select. torch says 0 in each thread that has selected none."""
+    """Return the index of the GPU that this process has selected, or will select.
+
+    Only the main thread asks torch, because torch reports 0 in every thread that has selected no GPU.
+    """
     global _selected_gpu
     if current_thread() is main_thread():
         current = cuda.current_device() if cuda.is_initialized() else 0

@@ -26,7 +26,10 @@ T = TypeVar("T")
 
 
 def pause_s(failures: Iterable[Failure], num_retries: int) -> float:
-    """The delay before the next attempt, after `num_retries` retries without progress."""
+    """Return the seconds to wait before the next attempt, after `num_retries` retries without progress.
+
+    The delay is the longest one that the failures ask for, plus a random exponential backoff.
+    """
     requested = max(failure.retry_after_s for failure in failures)
     return requested + random.uniform(0, min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(num_retries, 32)))
 
@@ -97,7 +100,7 @@ class _Batch:
         self._num_server_errors = [0] * size
 
     def run(self, rows: list[int]) -> list[list[int]]:
-        """Make one call and store its values; returns the calls to make later."""
+        """Attempt the inputs `rows` and store their results; return the groups of inputs to retry later."""
         if self.error is not None:
             return []
         left_s = self.deadline - time.monotonic()
@@ -118,7 +121,7 @@ class _Batch:
         return [half for half in (busy[:middle], busy[middle:]) if half]
 
     def worth_retrying(self, calls: list[list[int]]) -> list[list[int]]:
-        """Leave out the inputs on which a working service keeps failing."""
+        """Return `calls` without the inputs on which an otherwise working service keeps failing."""
         if all(failed(value, "busy", "lost") for value in self.values):
             return calls
         calls = [[row for row in rows if self._num_server_errors[row] < MAX_SERVER_ERRORS] for rows in calls]

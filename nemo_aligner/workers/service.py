@@ -32,7 +32,7 @@ class Service:
     Attributes:
         close_timeout_s: time for `close` when the worker is stopped; with 0, the worker is killed at once,
             unless it `has_user_files`.
-        has_user_files: it runs code that may leave files open. When the worker is stopped, its
+        has_user_files: the service runs code that may leave files open. When the worker is stopped, its
             `atexit` handlers run and the files are flushed.
     """
 
@@ -40,7 +40,7 @@ class Service:
     has_user_files = False
 
     def wait(self, connection: Connection) -> None:
-        """Called between requests; must return once `connection` is readable."""
+        """Do any idle work between two requests. An override must return once `connection` is readable."""
 
     def close(self) -> None:
         """Release resources before the process exits."""
@@ -51,7 +51,7 @@ class _Stopped(BaseException):
 
 
 def main(connection_fd: int, lifeline: int) -> NoReturn:
-    """Entry point of a spawned worker, whose first message is its service."""
+    """Run a spawned worker: receive its service as the first message, then answer requests until it is stopped."""
     os.set_inheritable(connection_fd, False)
     connection = Connection(connection_fd)
     try:
@@ -66,7 +66,7 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
 
     Args:
         lifeline: a file descriptor that reaches end of file when the pool's process has ended.
-        is_fork: of another worker, whose files it shares and therefore must not close.
+        is_fork: this process is a fork of another worker, whose files it shares and therefore must not close.
     """
     try:
         if os.getpgrp() != os.getpid():
@@ -95,7 +95,10 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
 
 
 def _end_user_code(is_fork: bool) -> None:
-    """As Python does at its exit. The files are flushed first, too, since a handler may outlast the worker's time."""
+    """Run the user's `atexit` handlers and flush open files, as Python does when it exits.
+
+    The files are also flushed before the handlers run, since the worker may be killed before a handler returns.
+    """
     flush([*(_files_before_fork or ()), *open_files(with_frozen=not is_fork)], is_final=False)
     run_exit_handlers()
     flush(_files_before_fork or (), is_final=not is_fork)
