@@ -173,9 +173,7 @@ class Monitor:
         source = "model" if not sampled.is_supervised else "answers" if split == "sft" else "file"
         self.selection.look(step, table, sampled.rollouts, source)
         if not sampled.is_supervised:
-            self.health.has_lost_to_truncation |= (
-                self.selection.kind == TRUNCATED
-            )  # which `selection` has already warned of
+            self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # already warned of
             self.health.look_at_truncation(table, sampled.num_comparable)
             self.health.look(step, measurement.metrics, table.reward)
             self.text.look(step, measurement.metrics, are_answers(sampled.scored, self.rollout_log.reward_columns))

@@ -206,7 +206,7 @@ def _failed_references(rollouts: pd.DataFrame) -> str | None:
 
 
 def _missed_references(rollouts: pd.DataFrame) -> str | None:
-    """Without a label set, say which frequent references never earn a reward, unless chance can explain that.
+    """Say which frequent references never earn a reward, unless chance can explain that or there is a label set.
 
     If 80 % of the other prompts earn a reward, a reference needs six prompts, as 0.2 ** 6 is below `_LEAST_CHANCE`.
     """
