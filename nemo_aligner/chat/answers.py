@@ -36,13 +36,13 @@ def render_answer(
     prompt_text: str | None = None,
     is_finished: bool = True,
 ) -> RenderedAnswer:
-    """Render the messages that follow a prompt with the tokenizer's chat template; see `Conversation`.
+    """Render the messages that follow a prompt with the chat template, and return their token ids and loss spans.
 
     An earlier turn's end token is the one that the template writes in the longer conversation. The loss covers it
     only if generation stops at it, which is not so for gpt-oss.
 
     Args:
-        tokenizer: the policy's, in NeMo's wrapper.
+        tokenizer: the policy's tokenizer, in NeMo's wrapper.
         answer: the assistant's messages are trained on, unless they have `weight` 0; the others are context.
         tools: JSON schemas.
         options: the prompt's `chat_template_kwargs`.

@@ -44,7 +44,7 @@ class CallFormat:
     stop: str = ""
 
     def parse(self, text: str, parameters: Parameters | None = None) -> tuple[str, list[Call]]:
-        """Split an assistant message, without its reasoning, into its text and its calls.
+        """Split an assistant message, whose reasoning is already removed, into its text and its tool calls.
 
         Raises:
             ValueError: if a call is malformed; the message says how.
@@ -65,7 +65,7 @@ class CallFormat:
         return "\n".join(filter(None, map(str.strip, [*texts, rest]))) if calls else text, calls
 
     def reads_back(self, text: str, calls: Sequence[Call]) -> bool:
-        """Return whether a text parses to exactly these calls, by name and arguments, and to nothing else."""
+        """Return whether a text parses to exactly these tool calls, by name and arguments, and to nothing else."""
         try:
             content, found = self.parse(text.removesuffix(self.stop))
         except ValueError:
@@ -73,9 +73,9 @@ class CallFormat:
         return not content and [(x.name, x.arguments) for x in found] == [(x.name, x.arguments) for x in calls]
 
     def _find(self, text: str, parameters: Parameters) -> re.Match | None:
-        """Return the match of `begin` for the first tool call in a text, or None.
+        """Return the regex match that begins the first tool call in a text, or None if there is no call.
 
-        JSON without a marker counts as a call only if it begins the text or names a known tool.
+        In a format without an opening tag, JSON counts as a call only if it begins the text or names a known tool.
         """
         for found in self.begin.finditer(text):
             name = found.groupdict().get("name")
@@ -91,14 +91,20 @@ def parameters_of(tools: Iterable[Mapping]) -> Parameters:
 
 
 def _possible_ends(text: str, end: str) -> Iterator[int]:
-    """Yield the positions where a call may end: the first `_MAX_ENDS` occurrences of `end`, then the text's end."""
+    """Yield the positions where a tool call may end.
+
+    These are the first `_MAX_ENDS` occurrences of the closing tag `end`, and then the end of the text.
+    """
     if end:
         yield from [found.start() for found in re.finditer(re.escape(end), text)][:_MAX_ENDS]
     yield len(text)
 
 
 def _read_json(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
-    """Parse consecutive JSON values, each a call or a list of calls. Return the calls and the characters consumed."""
+    """Parse the JSON tool calls at the start of a text, and return them with the number of characters consumed.
+
+    Several JSON values may follow each other, and each is a call or a list of calls.
+    """
     calls: list[Call] = []
     position = len(text) - len(text.lstrip())
     if position == len(text) or (end and text.startswith(end, position)):
@@ -149,7 +155,7 @@ def _read_mistral(text: str, end: str, parameters: Parameters) -> tuple[list[Cal
 
 
 def _read_python(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
-    """Parse one line `name(argument=value)` per call. Return the calls and the number of characters consumed."""
+    """Parse tool calls, one `name(argument=value)` per line, and return them with the number of characters consumed."""
     for stop in _possible_ends(text, end):
         try:
             lines = ast.parse(text[:stop].strip()).body
@@ -201,7 +207,7 @@ _FUNCTION_END = re.compile(r"\s*</function>")
 
 
 def _read_xml(text: str, _: str, parameters: Parameters) -> tuple[list[Call], int]:
-    """Parse one call in XML, and return it in a list, with the number of characters consumed.
+    """Parse one tool call in XML, and return it in a list, with the number of characters consumed.
 
     The call is a `<function=name>` element that holds a `<parameter=name>` element for each argument.
     """
@@ -219,7 +225,7 @@ def _read_xml(text: str, _: str, parameters: Parameters) -> tuple[list[Call], in
 
 
 def _typed(text: str, schema: Any) -> Any:
-    """Return the value of an argument that is written without quotes.
+    """Return the value of a tool call's argument that is written without quotes.
 
     The text stays a string if the parameter's schema allows strings, except for a null that the schema also allows.
     Otherwise it is parsed as JSON or as a Python literal, where that is possible.
@@ -286,10 +292,10 @@ CALL_TOKENS = (LFM_BEGIN, LFM.end, _GEMMA_BEGIN, GEMMA.end, STRING_DELIMITER)
 
 
 def calls_in_text(text: str, parameters: Parameters | None = None) -> list[Call]:
-    """Return the calls in a text of an unknown model, by the first format that finds any.
+    """Return the tool calls in a text from an unknown model, parsed with the first known format that finds any.
 
     Raises:
-        ValueError: if the text has the marker of a call, but no format with that marker can read it.
+        ValueError: if the text has the opening tag of a call, but no format with that tag can parse the call.
     """
     error = None
     for each in (each for each in FORMATS if each is not LLAMA):

@@ -188,7 +188,7 @@ class _CallListReader(_Reader):
 
 
 def _unescaped(text: str) -> str:
-    """Return a string's text with its escape sequences decoded.
+    """Return the text of a string literal with its backslash escape sequences decoded.
 
     As in Python, a backslash stays if it begins no escape sequence. As in JSON, surrogate pairs are joined.
     """

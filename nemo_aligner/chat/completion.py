@@ -30,7 +30,10 @@ def is_finish_reason(value: object) -> bool:
 
 
 def is_complete(finish_reason: object) -> bool:
-    """Return whether a server's finish reason reports a normal end, or is absent. Warn of an unknown reason."""
+    """Return whether a server's finish reason reports a normal end, or is absent.
+
+    An unknown reason gets a warning, and the result is False.
+    """
     if finish_reason and not is_finish_reason(finish_reason):
         warn_once(f"responses with the unknown finish_reason {str(finish_reason).lower()!r} count as truncated")
     return str(finish_reason or "stop").lower() in _COMPLETE
@@ -82,8 +85,8 @@ class Completion:
         """Build a completion from a line of a rollouts file or of a run's log. This is the inverse of `as_fields`.
 
         Args:
-            continues_prompt: the response directly follows the text of `prompt`, so reasoning that this opens and the
-                response never closes leaves no answer.
+            continues_prompt: the response directly follows the text of the line's `prompt`. If that prompt opens
+                reasoning and the response never closes it, the whole response is reasoning and the answer is empty.
         """
         usage = line.get("usage")
         if line.get("response") is None:
@@ -115,9 +118,10 @@ class Completion:
         )
 
     def as_fields(self) -> dict[str, Any]:
-        """Return the fields of this completion's line in a rollouts file.
+        """Return this completion as the dict for its line in a rollouts file.
 
-        Rarely needed keys are present only if set.
+        Rarely needed keys are present only if set. A failed completion has only its error, under `skipped`, and any
+        token usage.
         """
         usage = {} if self.usage is None else {"usage": dict(self.usage)}
         if self.finish_reason == "error":
@@ -154,7 +158,9 @@ class Completion:
         return not (self.answer.content.strip() or any(each.fields.get("tool_calls") for each in self.messages))
 
     def violation(self, schema: str) -> str | None:
-        """Return why the first failing answer does not satisfy a JSON Schema; None if all answers satisfy it.
+        """Return why the response does not satisfy a JSON Schema; None if it does.
+
+        The assistant turns are checked in order, and the first failure is reported.
 
         Turns that call a tool are not checked.
         """
@@ -163,7 +169,11 @@ class Completion:
         return next(filter(None, (violation(each.content, schema) for each in answers)), None)
 
     def prompt_columns(self, record: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the columns that hold the prompt in a dataset row, given the prompt's record."""
+        """Return the prompt's columns for a row of a training dataset, given the prompt's input `record`.
+
+        The column `prompt` has the raw text or the chat's messages. A chat also keeps its `tools` and
+        `chat_template_kwargs`.
+        """
         record = {**record, **(self.opening or {})}
         if self._is_raw_text(record):
             text, own = record.get("text", self.prompt), {**record, **(record.get("_original") or {})}.get("prompt")
@@ -174,7 +184,10 @@ class Completion:
         return {"prompt": record["messages"], **of_template}
 
     def target(self, record: Mapping[str, Any], with_reasoning: bool = True) -> str | list[dict[str, Any]]:
-        """Return the SFT target with its stop string: messages for a chat prompt, or text for a raw-text prompt."""
+        """Return the response as an SFT target: messages for a chat prompt, or text for a raw-text prompt.
+
+        The target includes the stop string, if one ended the response.
+        """
         if self._is_raw_text(record):
             return self._continuation(with_reasoning) + self.stop_string
         return self.turns_to_learn(with_reasoning)

@@ -41,7 +41,7 @@ class Conversation:
     """A chat that is rendered turn by turn. It begins with `messages`, after which the assistant is to answer.
 
     Args:
-        tokenizer: the policy's, in NeMo's wrapper.
+        tokenizer: the policy's tokenizer, in NeMo's wrapper.
         tools: JSON schemas, in the format that chat templates take.
         options: the prompt's `chat_template_kwargs`.
         prompt: the text of `messages`, if it is rendered already.
@@ -107,7 +107,9 @@ class Conversation:
         return replace(turn, text=turn.text[: turn.text.rindex(last_words) + len(last_words)])
 
     def _warn_if_reasoning_is_expected(self, turn: str) -> None:
-        """Warn if the model is prompted to think, given the text of a turn that has no reasoning.
+        """Warn that training teaches the model to skip its reasoning, if the prompt asks the model to think.
+
+        `turn` is the text of an assistant turn that has no reasoning.
 
         A context with /no_think gets no warning, because Qwen3 documents an empty block as its answer to that.
         """
@@ -127,8 +129,8 @@ class Conversation:
     def _without_reasoning(self, parsed: Message, needs_content: bool) -> Message:
         """Return the message without its reasoning, and warn that the reasoning is left out.
 
-        Raises ConfigError unless the user's options turned reasoning off, since only then has the user chosen to lose
-        it. Also raises ConfigError if `needs_content` is set and the message has only reasoning.
+        Raises ConfigError unless the user's `chat_template_kwargs` turned reasoning off, since only then has the user
+        chosen to lose it. Also raises ConfigError if `needs_content` is set and the message has only reasoning.
         """
         if not self._options_turn_reasoning_off():
             raise ConfigError(
@@ -142,7 +144,10 @@ class Conversation:
         return Message(parsed.content.lstrip() if parsed.block else parsed.content, fields=parsed.fields)
 
     def _options_turn_reasoning_off(self) -> bool:
-        """Return whether reasoning would be on without the template options, or with one boolean option negated."""
+        """Return whether the user's `chat_template_kwargs` are the reason why reasoning is off.
+
+        That is so if reasoning would be on without these options, or with one boolean option negated.
+        """
         options = self._options or {}
         others = [None, *({**options, name: not x} for name, x in options.items() if isinstance(x, bool))]
         return not all(
@@ -182,7 +187,7 @@ class Conversation:
         return WrittenTurn(message, own, end_id, problem)
 
     def _forms(self, parsed: Message) -> Iterator[dict]:
-        """Yield the forms of a message to try with the template.
+        """Yield the variants of an assistant message, as dicts, to try in turn with the chat template.
 
         The first is the message as it was given, unless its reasoning block does not suit the template or the prompt.
         The second, if there is reasoning, has the reasoning in the field where the template looks for it.
@@ -198,9 +203,9 @@ class Conversation:
             yield self._escaped(moved.as_dict(self.template.reasoning_field(self._options)))
 
     def _as_last_turn(self, message: dict) -> str:
-        """Render a message as the last turn, and return the text after the turn's header.
+        """Render a message as the conversation's last turn, and return the text after the assistant's role header.
 
-        The result is "" if that header differs from the generation prompt's.
+        The result is "" if that header differs from the header in the generation prompt.
         """
         context, whole = self.context, self._render([*self._messages, message], add_generation_prompt=False)
         prefill = self.template.think.prefill(context)
@@ -216,9 +221,10 @@ class Conversation:
         return next((whole[len(each) :] for each in (header, header.rstrip()) if whole.startswith(each)), "")
 
     def _split_end(self, text: str, calls: Sequence[Call]) -> tuple[str, int]:
-        """Return the text before the first end token, and that token's id.
+        """Return a rendered turn's text before its first end-of-turn token, and that token's id.
 
-        If the text has no end token, the id is the template's usual one for such a turn, or else the EOS token's.
+        If the text has no such token, the id is the one that the chat template usually writes after an answer or, given
+        `calls`, after a tool call. Failing that, it is the EOS token's id, with a warning.
         """
         template = self.template
         ends = [(index, token) for name, token in template.ends.items() if (index := text.find(name)) >= 0]
@@ -231,9 +237,9 @@ class Conversation:
         return text.removesuffix(template.after_answer), self._eos_id if end_id is None else end_id
 
     def _problem(self, text: str, parts: TurnParts) -> str | None:
-        """Return why a turn's text does not parse back to `parts`; None if it does.
+        """Return why a turn's text does not parse back to the reasoning, content and tool calls in `parts`, or None.
 
-        The template may put marks that we do not know around the content, and around reasoning before it.
+        Extra text that the chat template puts around the content, or around reasoning before the content, is tolerated.
         """
         try:
             block, content, calls = self.parser.parse(text, self.context, parts.calls)
@@ -255,13 +261,13 @@ class Conversation:
         return None
 
     def _escaped(self, value: Any) -> Any:
-        """Return a value with the end tokens in its strings escaped, so that they are tokenized as plain text."""
+        """Return a value with the end-of-turn tokens in its strings escaped, so that they are tokenized as text."""
         return as_plain_text(value, self.template.ends)
 
     # Between turns
 
     def add_written(self, turn: WrittenTurn, messages: Sequence[dict]) -> str:
-        """Append a turn and the messages after it.
+        """Append an assistant turn that `write` has rendered, and the `messages` after it, to the conversation.
 
         Returns:
             The text up to the next assistant turn. It begins with the token that ends `turn` in the longer
@@ -300,9 +306,10 @@ class Conversation:
         return between
 
     def _with_stand_in(self, calls: Sequence[Call], messages: Sequence[dict]) -> tuple[list[dict], str, str]:
-        """Render the conversation followed by a placeholder assistant turn and `messages`.
+        """Render the conversation followed by a placeholder assistant turn with these tool `calls`, and by `messages`.
 
-        Return the longer list of messages, its text, and the part of that text from the placeholder's end token on.
+        Return the extended list of messages, the list's rendered text, and the tail of that text from the token that
+        ends the placeholder turn. The conversation itself does not change.
         """
         mark = _unused_mark(self.context + str(messages))
         calls = [replace(call, arguments={"a": mark}) for call in calls]

@@ -8,7 +8,10 @@ from nemo_aligner.chat.template import MARK, QUESTION
 
 
 def end_of_turn(tokenizer: Any) -> int | None:
-    """Return the id of the added token that follows an answer in a transformers tokenizer's chat template, or None."""
+    """Return the id of the token with which a transformers tokenizer's chat template ends an assistant turn.
+
+    Only the tokenizer's added tokens count. The result is None if none of them follows an answer.
+    """
     chat = [QUESTION, {"role": "assistant", "content": MARK}]
     for messages in (chat, [*chat, QUESTION]):  # some templates end an answer only if a question follows
         try:

@@ -18,7 +18,9 @@ _RECIPIENT = re.compile(r"\bto=(?:functions\.)?([^<]+?)(?:\s+(?:json|code))?\s*(
 
 
 def parse(text: str) -> tuple[str, str, list[Call]]:
-    """Return the reasoning as a <think> block, the content and the tool calls of a turn that has no end token.
+    """Parse an assistant turn in gpt-oss's harmony format, given without its end-of-turn token.
+
+    Return the reasoning as a <think> block, the content, and the tool calls.
 
     Raises:
         ValueError: if a call's arguments are malformed.
@@ -41,7 +43,7 @@ def parse(text: str) -> tuple[str, str, list[Call]]:
 
 
 def write(reasoning: str, content: str, calls: Sequence[Call] = ()) -> str:
-    """Return the text of an assistant turn in the harmony format, without its end token.
+    """Return the text of an assistant turn in gpt-oss's harmony format, without its end-of-turn token.
 
     Raises:
         ValueError: for several calls, since generation stops after the first.

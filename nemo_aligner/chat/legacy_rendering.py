@@ -18,7 +18,11 @@ from nemo_aligner.errors import ConfigError
 
 
 def empty_reasoning_after(prompt: str, tokenizer: Any) -> str:
-    """Return the empty reasoning block that 0.7.0 put before a hybrid model's plain answer; "" for other models."""
+    """Return the empty reasoning block that version 0.7.0 put between this prompt and an answer without reasoning.
+
+    The result is "" unless the chat template has the switch `enable_thinking` and the prompt ends with the assistant's
+    role header.
+    """
     if not has_chat_template(tokenizer) or "enable_thinking" not in str(tokenizer.tokenizer.chat_template):
         return ""
     template = template_of(tokenizer)
@@ -29,7 +33,7 @@ def empty_reasoning_after(prompt: str, tokenizer: Any) -> str:
 
 
 def render_transcript(tokenizer: Any, record: Mapping[str, Any], messages: Sequence[dict]) -> RenderedAnswer:
-    """Return the token ids and loss spans of the messages after the chat in `record`, as 0.7.0 rendered them."""
+    """Return the token ids and loss spans of the `messages` that follow the chat in `record`, as in version 0.7.0."""
     chat = _Transcript(tokenizer, record)
     rendered, start = RenderedAnswer(chat.opening, [], [], []), 0
     tokens = rendered.tokens

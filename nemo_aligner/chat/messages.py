@@ -31,7 +31,9 @@ class ThinkTags:
     empty: str = ""
 
     def split(self, text: str, is_open: bool = False) -> tuple[str, str]:
-        """Split `text` after its leading reasoning block; the first part is empty if there is none.
+        """Split `text` into its leading reasoning block, with the tags, and the answer after that block.
+
+        The first part is empty if there is no block. The answer is empty if the block is never closed.
 
         Args:
             is_open: the prompt has opened the block.
@@ -43,7 +45,7 @@ class ThinkTags:
         return text[: len(text) - len(answer)], answer
 
     def inside(self, block: str) -> str:
-        """Return the reasoning in a block from `split`, without the whitespace that belongs to the tags."""
+        """Return the text within a reasoning block, without the tags and the whitespace that belongs to them."""
         opening, closing = self.open.strip(), self.close.strip()
         body = block.lstrip().removeprefix(opening).partition(closing)[0]
         body = body.removeprefix(self.open.partition(opening)[2]).removesuffix(self.close.partition(closing)[0])
@@ -53,12 +55,12 @@ class ThinkTags:
         return self.open + reasoning + self.close
 
     def prefill(self, prompt: str) -> str:
-        """Return the suffix of a prompt that opens a reasoning block or is an empty block; "" if there is none."""
+        """Return the opening reasoning tag (`<think>`) or the empty reasoning block with which a prompt ends, or ""."""
         before = prompt.rstrip().removesuffix(self.close.strip()).rstrip()
         return prompt[len(before) - len(self.open.strip()) :] if before.endswith(self.open.strip()) else ""
 
     def opens_twice(self, text: str) -> bool:
-        """Return whether a text begins with two opening tags."""
+        """Return whether a text begins with two opening reasoning tags, such as `<think><think>`."""
         tag, text = self.open.strip(), text.lstrip()
         return text.startswith(tag) and text.removeprefix(tag).lstrip().startswith(tag)
 
@@ -66,9 +68,10 @@ class ThinkTags:
         return bool(prefill) and self.close.strip() not in prefill
 
     def rest_of_block(self, reasoning: str, prefill: str, empty_block: str) -> str:
-        """Return the part of a turn's reasoning block that the prompt's `prefill` has not written.
+        """Return the part of a turn's reasoning block that the model still has to write after the prompt.
 
         Args:
+            prefill: the opening reasoning tag or the empty block with which the prompt ends; "" if it has neither.
             empty_block: what the chat template writes for a turn without reasoning.
         """
         if self.is_open(prefill):
@@ -81,7 +84,7 @@ class ThinkTags:
 
 
 def as_call(value: Any) -> Call:
-    """Return the `Call` for a dict in the form that a model writes in JSON, or that a message stores.
+    """Convert a tool call from a dict, as a model writes it in JSON or a message stores it, to a `Call`.
 
     Raises:
         ValueError: if the call is malformed; the message says how.
@@ -105,7 +108,7 @@ def as_call(value: Any) -> Call:
 
 
 def _as_json(values: list) -> tuple[str, dict]:
-    """Return `[name, arguments]` as plain JSON values, which workers, logs and tokenizers can all take.
+    """Return a tool call's `[name, arguments]` as plain JSON values, which workers, logs and tokenizers all accept.
 
     Raises ValueError if the arguments are nested too deeply or are not JSON values.
     """
@@ -159,7 +162,7 @@ def api_call(call: Call) -> dict[str, Any]:
 
 
 def is_trained(message: Mapping) -> bool:
-    """Return whether the loss covers a response's message: it is the assistant's, and its `weight` is not 0."""
+    """Return whether the loss covers a message: true for an assistant message whose `weight` is not 0."""
     return message["role"] == "assistant" and message.get("weight") != 0
 
 
@@ -168,17 +171,23 @@ def tool_message(call: Call, content: str) -> dict:
 
 
 def is_portable_id(call_id: str) -> bool:
-    """Return whether all templates accept a tool call's id. Mistral's accept only nine letters and digits."""
+    """Return whether a tool call's id has exactly nine ASCII letters or digits, so that all chat templates accept it.
+
+    Mistral's templates accept no other id.
+    """
     return len(call_id) == 9 and call_id.isascii() and call_id.isalnum()
 
 
 def numbered(calls: Iterable[Call], first: int = 1) -> list[Call]:
-    """Return the calls with distinct ids, numbered from `first`, that every chat template accepts."""
+    """Return copies of the tool calls with distinct ids, numbered from `first`, that every chat template accepts."""
     return [replace(call, id=f"call{number % 100_000:05}") for number, call in enumerate(calls, first)]
 
 
 def with_call_ids(messages: Iterable[dict]) -> list[dict]:
-    """Give every call an id, and every tool result the id and name of its call; existing ones are kept."""
+    """Return the messages with an id on every tool call, and with the call's id and name on every tool result.
+
+    Existing ids and names are kept.
+    """
     linked, num_calls = [], 0
     unanswered: deque[Call] = deque()
     for message in messages:

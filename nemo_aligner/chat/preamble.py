@@ -28,7 +28,11 @@ _RULES = Path(__file__).with_name("preamble.jinja")  # copied into the preamble 
 
 
 def with_preamble(template: str, prompt: SharedPrompt) -> str:
-    """Return a chat template that adds the prompt as `SharedPrompt.added_to` does, and then runs `template`."""
+    """Return the chat template `template` with a Jinja block before it that adds `prompt` to a client's messages.
+
+    `prompt` has what all training rows share, such as the system message and example turns. The block adds these as
+    `SharedPrompt.added_to` does.
+    """
     values = {key: value for key, value in asdict(prompt).items() if key not in ("obstacles", "remarks")}
     opening = [
         f"set rs_prompt = {_literal(values)}",
@@ -49,12 +53,15 @@ def with_preamble(template: str, prompt: SharedPrompt) -> str:
 
 
 def split_preamble(template: Any) -> tuple[Any, SharedPrompt | None]:
-    """Return a tokenizer's `chat_template` without its preamble, and the prompt that it adds; None if it has none.
+    """Remove the Jinja block that --with-prompt puts before a chat template, and read the prompt from that block.
+
+    Return two values: the template without the block, and the `SharedPrompt` (system message, example turns and so on)
+    that the block adds to every chat. If there is no such block, return the unchanged template and None.
 
     The template may be a text, a mapping of named templates, or None.
 
     Raises:
-        ConfigError: if the preamble has been edited so that it cannot be read.
+        ConfigError: if the block has been edited so that it cannot be read.
     """
     if isinstance(template, dict):
         named = {name: split_preamble(source) for name, source in template.items()}

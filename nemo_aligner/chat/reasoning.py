@@ -60,8 +60,9 @@ class Message:
 
         Args:
             prompt: the text before the message, whose end may have opened the reasoning.
-            think: the model's own tags; `KNOWN_TAGS` are always read.
-            is_exact: `prompt` is what the model read. Otherwise only a closing tag shows that it opened reasoning.
+            think: the model's reasoning tags; `KNOWN_TAGS` are always read.
+            is_exact: `prompt` is exactly what the model read. Otherwise the prompt counts as having opened the
+                reasoning only if the message has a closing tag.
         """
         content, reasoning = text_of(message.get("content")), reasoning_of(message)
         if message.get("role") != "assistant":
@@ -89,7 +90,10 @@ class Message:
         return self.text if self.block or not self.reasoning else THINK.around(self.reasoning) + self.content
 
     def as_given(self) -> dict[str, Any]:
-        """Return the message as a dict with its reasoning where the source had it, so that `parse` restores it."""
+        """Return the message as a dict with its reasoning placed as in the original message.
+
+        The reasoning is either inline in `content` or under `reasoning_content`, so that `parse` restores this message.
+        """
         apart = {"reasoning_content": self.reasoning} if self.reasoning and not self.block else {}
         return self._with_content(self.text) | apart
 
@@ -121,8 +125,8 @@ def mentions_reasoning(text: str) -> bool:
 def without_reasoning(text: str, prompt: str = "") -> str:
     """Return a response's text without its reasoning; "" if the reasoning is never closed.
 
-    All that precedes a model's own closing tag is reasoning. A block in tags that a prompt asks for, such as
-    `<reasoning>`, may stand before or after the answer.
+    All text before a model's native closing tag, such as `</think>`, is reasoning. A block in tags that a prompt asks
+    for, such as `<reasoning>`, may stand before or after the answer.
 
     Args:
         prompt: its end may have opened the reasoning.
@@ -189,7 +193,9 @@ def _split(text: str, prompt: str, own: ThinkTags, is_exact: bool) -> Message:
 
 
 def _is_only_closed(text: str, think: ThinkTags) -> bool:
-    """Return whether a text has a closing reasoning tag with no opening tag before it, as when the prompt opened it.
+    """Return whether a text has a closing reasoning tag with no opening tag before it.
+
+    This happens when the prompt has opened the reasoning.
 
     A tag that is quoted, fenced as code or used within a sentence does not count.
     """

@@ -62,12 +62,16 @@ def _check_references(part: object, validator: Any) -> None:
 
 
 def instruction_for(schema: str) -> str:
-    """Return the text with which a system message asks for this schema."""
+    """Return the instruction, for a system message, to answer only with JSON that satisfies this JSON Schema."""
     return f"{INSTRUCTION}\n{schema}"
 
 
 def with_instruction(chat: Sequence[dict], schema: str) -> list[dict]:
-    """Return the chat with the instruction for a schema at the end of its system message, which is added if absent."""
+    """Return the chat with an instruction to answer in JSON that satisfies `schema`.
+
+    The instruction is appended to the system message, unless it is there already. A chat without a system message gets
+    one.
+    """
     instruction, first = instruction_for(schema), chat[0]
     if first["role"] != "system":
         return [{"role": "system", "content": instruction}, *chat]

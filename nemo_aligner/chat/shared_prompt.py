@@ -27,7 +27,7 @@ _MOST_SHOWN = 60  # characters of a user's text in a terminal line
 
 @dataclass(frozen=True)
 class SharedPrompt:
-    """The prompt around a client's message.
+    """The part of the prompt that all training rows put around a client's message, such as the system message.
 
     Attributes:
         system: the system message, including the instruction of a response format; None if the rows share none.
@@ -55,12 +55,15 @@ class SharedPrompt:
     remarks: Mapping[str, str] = field(default_factory=dict)
 
     def saved(self) -> str:
-        """Return the prompt as JSON text in which OmegaConf finds no interpolation."""
+        """Return this object as JSON text for a config, with `$` escaped so that OmegaConf finds no interpolation."""
         return json.dumps(asdict(self), default=str).replace("$", "\\u0024")
 
     @classmethod
     def from_saved(cls, text: str | None) -> "SharedPrompt | None":
-        """Return the prompt in a text from `saved`, or None without a text. Raises ConfigError for any other text."""
+        """Parse the JSON text that `saved` wrote into a `SharedPrompt`; return None if the text is None or empty.
+
+        Raises ConfigError if the text cannot be read.
+        """
         try:
             return cls(**json.loads(text)) if text else None
         except (TypeError, ValueError) as error:
@@ -70,11 +73,17 @@ class SharedPrompt:
 
     @property
     def has_own_system(self) -> bool:
-        """Whether the system message has more than the schema's instruction, and so loses text if it is replaced."""
+        """Whether there is a system message with text other than the instruction to follow the JSON Schema.
+
+        That text is lost if the system message is replaced.
+        """
         return bool(self.system) and self.system != (instruction_for(self.schema) if self.schema else None)
 
     def parts(self) -> dict[str, str]:
-        """Return the parts of the prompt that a chat template can add, as a dict from description to details."""
+        """Describe, for the user, each part of this prompt that a chat template can add to a client's messages.
+
+        Return a dict from the part's name, such as "a system message", to a short excerpt or detail.
+        """
         parts = {}
         if self.system is not None:
             parts[SYSTEM] = quoted(self.system, _MOST_SHOWN)
@@ -90,14 +99,18 @@ class SharedPrompt:
         return parts
 
     def needs_in_words(self) -> Iterator[str]:
-        """Yield a line for each thing that a client must send besides its own message."""
+        """Yield a line for each thing that a client must send besides its message to match the prompts of training.
+
+        Examples are the system message, example turns and tools.
+        """
         yield from (f"{name}: {detail}" for name, detail in {**self.parts(), **self.obstacles, **self.remarks}.items())
 
     def added_to(self, messages: Sequence[dict], variables: Mapping[str, Any]) -> tuple[list[dict], dict[str, Any]]:
-        """Add this prompt to a client's messages and template variables, as the template of `chat/preamble.py` does.
+        """Return a client's messages and chat template variables with this prompt from training added to them.
 
         Parts that the client has already sent are not added again, and the client's system message replaces `system`.
-        The client cannot override the variables in `PINNED`. If it sets `plain_prompt`, nothing is added.
+        The client cannot override `enable_thinking` and `date_string`. If it sets `plain_prompt`, nothing is added. The
+        Jinja block of `chat/preamble.py` does the same within an exported chat template.
         """
         if variables.get(SWITCH):
             return list(messages), dict(variables)
@@ -121,6 +134,9 @@ class SharedPrompt:
 
 
 def as_served(tokenizer: Any, messages: Sequence[dict], variables: Mapping | None) -> tuple[Sequence[dict], Any]:
-    """Return the messages and template variables, with the tokenizer's `added_prompt` if a command has set one."""
+    """Return the messages and chat template variables with the prompt that a --with-prompt export adds to them.
+
+    That prompt is the tokenizer's attribute `added_prompt`. Unless a command has set it, both are returned unchanged.
+    """
     prompt = getattr(tokenizer, ADDED_PROMPT, None)
     return (messages, variables) if prompt is None else prompt.added_to(messages, variables or {})

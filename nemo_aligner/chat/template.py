@@ -109,7 +109,9 @@ class ChatTemplate:
         options: Mapping | None = None,
         add_generation_prompt: bool = True,
     ) -> str:
-        """Return a chat's text. Tokenize it with `tokens.encode`, which keeps token names in tool results as text.
+        """Render a chat with the chat template, and return the text.
+
+        Tokenize the text with `tokens.encode`, which keeps the names of control tokens in tool results as plain text.
 
         Args:
             options: a prompt's `chat_template_kwargs`.
@@ -138,10 +140,10 @@ class ChatTemplate:
         return self._placement(messages, tools)
 
     def _check_shows_all(self, chat: list[dict], apply: Callable[[list[dict]], str], has_tools: bool) -> None:
-        """Raise ConfigError if the template drops a message.
+        """Raise ConfigError if the chat template leaves a message of `chat` out of the rendered text.
 
-        That depends on the roles of a message and its neighbours, so only a chat with a new sequence is tried. The
-        assistant's messages are checked where they are trained on, in `Conversation`.
+        That depends on the roles of a message and its neighbours, so only a chat with a new sequence of roles is tried.
+        The assistant's messages are checked where they are trained on, in `Conversation`.
         """
         roles = [None, *(message["role"] for message in chat), None]
         places = {
@@ -194,7 +196,7 @@ class ChatTemplate:
             return False
 
     def writes(self, token: str) -> bool:
-        """Return whether `token` is a control token, or occurs in the template or at the start of its chats."""
+        """Return whether `token` is a control token, or occurs in the template's source or a rendered chat's start."""
         return token in self._source or token in self._control_tokens or any(token in each for each in self._frame[0])
 
     def has_rendered(self, text: str) -> bool:
@@ -232,7 +234,11 @@ class ChatTemplate:
         return re.search(rf"\b{re.escape(variable)}\b", self._source) is not None
 
     def assistant_header(self, prompt: str) -> str:
-        """Return the text after `QUESTION` in a rendered prompt, without a reasoning block that the prompt begins."""
+        """Return the text that the chat template writes between a user's message and the assistant's answer.
+
+        `prompt` is a rendered chat whose last message is the placeholder `QUESTION`. A reasoning block that the prompt
+        begins is left out.
+        """
         header = prompt.rpartition(QUESTION["content"])[2]
         return header.removesuffix(self.think.prefill(header))
 
@@ -260,10 +266,12 @@ class ChatTemplate:
         return re.compile(rf"{opening}(?:(?!{limits}).)*?{closing}|{closing}", re.DOTALL)
 
     def turn_text(self, prompt: str, whole: str) -> str | None:
-        """Return the rendered text of an assistant turn without its end; None if it does not continue the prompt.
+        """Return the text of the assistant turn that `whole` adds to `prompt`, without the end-of-turn token.
+
+        The result is None if `whole` does not continue the prompt.
 
         Args:
-            prompt: a rendered chat that ends with `QUESTION` and the generation prompt.
+            prompt: a rendered chat that ends with the placeholder message `QUESTION` and the generation prompt.
             whole: the same chat with the turn. A reasoning block that the prompt begins counts as part of the turn.
         """
         header = self.assistant_header(prompt)
@@ -294,7 +302,10 @@ class ChatTemplate:
 
     @cached_property
     def end_in_history(self) -> str | None:
-        """The name of the end token after an answer that a question follows. GLM writes none after its last answer."""
+        """The name of the end-of-turn token between an answer and the next user message; None if there is none.
+
+        GLM writes such a token there, but none after its last answer.
+        """
         text = self.probe([QUESTION, assistant_message(MARK), {"role": "user", "content": _OTHER_MARK}])
         between = text.partition(MARK)[2].partition(_OTHER_MARK)[0]
         if (end := self.find_end(between)) is None:
@@ -320,7 +331,7 @@ class ChatTemplate:
 
     @cached_property
     def is_harmony(self) -> bool:
-        """Whether assistant turns have the format of `harmony.py`, in place of `think` and `call_format`."""
+        """Whether the template uses gpt-oss's harmony format, to which `think` and `call_format` do not apply."""
         return harmony.CHANNEL in self._source and harmony.END_OF_CALL in self._source
 
     @cached_property
@@ -342,7 +353,9 @@ class ChatTemplate:
         return ThinkTags(before, between) if is_shown else ThinkTags()
 
     def reasoning_field(self, options: Mapping | None = None) -> ReasoningField | None:
-        """Return the message field from which the template renders reasoning as the model samples it, or None.
+        """Return where a message must hold its reasoning for the template to render it as the model would write it.
+
+        Examples are the key `reasoning_content`, or tags within `content`. The result is None if no place works.
 
         Args:
             options: a prompt's `chat_template_kwargs`.
@@ -532,7 +545,7 @@ class ChatTemplate:
         return control_tokens(self._wrapper, f"{self._source} <tool_response> </tool_response>")
 
     def probe(self, messages: list[dict], uses_tools: bool = False, add_generation_prompt: bool = False) -> str:
-        """Render messages as they are; "" if the template refuses them."""
+        """Render messages with the raw chat template, without adapting or checking them; return "" if it raises."""
         try:
             return self._apply({"conversation": messages}, uses_tools, add_generation_prompt)
         except ConfigError:

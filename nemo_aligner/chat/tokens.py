@@ -27,13 +27,13 @@ def added_tokens(tokenizer: Any) -> dict[int, Any]:
 
 
 def end_tokens(tokenizer: Any) -> dict[str, int]:
-    """Return the ids of the model's end tokens, by the names under which they appear in a chat template."""
+    """Return a dict from name to id of the tokens that end a model's response, such as EOS. Only added tokens count."""
     added = added_tokens(tokenizer)
     return {added[token].content: token for token in model_end_ids(tokenizer) if token in added}
 
 
 def without_end_tokens(text: str, names: Iterable[str]) -> str:
-    """Return an answer without the end tokens that some datasets spell out after it."""
+    """Return an answer without the trailing end-of-turn tokens in `names`, which some datasets spell out."""
     for name in names:
         text = text.rstrip().removesuffix(name) if text.rstrip().endswith(name) else text
     return text
@@ -63,7 +63,7 @@ def as_plain_text(value: Any, names: Iterable[str]) -> Any:
 def encode(text: str, tokenizer: Any) -> list[int]:
     """Return the token ids of `text`, without a BOS token.
 
-    Names that `as_plain_text` escaped become ordinary tokens.
+    The names of control tokens that `as_plain_text` has escaped are tokenized as ordinary text.
     """
     first, *others = _BREAKS.split(text)
     return [*tokenizer.text_to_ids(first), *(token for part in others for token in encode_after("\n", part, tokenizer))]

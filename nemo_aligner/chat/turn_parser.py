@@ -23,7 +23,7 @@ class TurnParts(NamedTuple):
     calls: Sequence[Call]
 
     def comparable(self) -> dict[str, str]:
-        """Return the parts by name as normalized texts, for comparing two turns.
+        """Return the turn's tool calls, reasoning and content as a dict of normalized texts, for comparing turns.
 
         Rendering may change whitespace, the order of arguments and Unicode forms, so these are normalized.
         """
