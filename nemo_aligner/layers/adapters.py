@@ -31,7 +31,7 @@ class Lora:
 
     @classmethod
     def of(cls, adapter: torch.nn.Module) -> "Lora":
-        """Return the weights, scale and dropout probabilities of NeMo's `ParallelLinearAdapter`."""
+        """Build a `Lora` from the weights, scale and dropout probabilities of NeMo's `ParallelLinearAdapter`."""
         dropout = adapter.dropout.p if adapter.dropout is not None and adapter.training else 0.0
         dropouts = (dropout, 0.0) if adapter.dropout_position == "pre" else (0.0, dropout)
         return cls(adapter.linear_in.weight, adapter.linear_out.weight, adapter.alpha / adapter.dim, *dropouts)
@@ -46,7 +46,7 @@ def adapter_name(parent: torch.nn.Module, linear: str) -> str | None:
 def with_adapter(parent: torch.nn.Module, linear: str, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Call the linear layer named `linear`, add its LoRA adapter's output if any, and return the output and the bias.
 
-    `parent` must be a module that `applies_adapters` itself.
+    `parent` owns the layer, and must set `applies_adapters`, which declares that it adds its adapters' outputs itself.
     """
     (output, bias), name = getattr(parent, linear)(x), adapter_name(parent, linear)
     return output if name is None else output + parent.adapter_layer[name](x), bias

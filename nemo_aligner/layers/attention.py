@@ -74,9 +74,10 @@ class Attention(Heads, Mixer):
         return output, backward
 
     def _split(self, projected_TP: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Split the QKV projection into heads [T, G, X, D] and sigmoid gates [T, G, Q, D or 1], which may be None.
+        """Split the QKV projection into heads [T, G, X, D] and sigmoid output gates [T, G, Q, D or 1].
 
-        A key or value head that the projection lacks is a copy of the group's last head.
+        The gates are None if the layer has none. A key or value head that the projection lacks is filled with a copy of
+        the group's last head.
         """
         num_groups, num_heads, head_dim = self.heads
         if self.num_kv == 2 and not self.has_gate:
@@ -87,7 +88,10 @@ class Attention(Heads, Mixer):
         return qkv_TGXD, gate.unflatten(2, (num_heads - 2, -1)).sigmoid() if self.has_gate else None
 
     def _normalize_values_(self, qkv_TGXD: torch.Tensor, trains: bool) -> Gradient | None:
-        """Normalize the value heads in place, if they have a norm. In training, return that norm's backward pass."""
+        """Normalize the value heads in place, if the layer has a value norm.
+
+        Return that norm's backward function in training. Return None in inference, or without such a norm.
+        """
         if self.value_eps is None or self.num_kv == 0:
             return None
         norm, values_TGD = functools.partial(normalize_without_weight, eps=self.value_eps), qkv_TGXD[:, :, -1]
@@ -96,10 +100,11 @@ class Attention(Heads, Mixer):
         return (lambda grad_TGD: with_gradient(norm, before_TGD)[1](grad_TGD)) if trains else None
 
     def _own_gradient(self, grad_TGXD: torch.Tensor, of_values: Gradient | None) -> torch.Tensor:
-        """Return the gradient of the heads that the QKV projection computes, [T, G, columns].
+        """Return the gradient [T, G, columns] of the heads that this layer's QKV projection computes.
 
         `grad_TGXD` is the gradient of all heads, and is overwritten. `of_values` is the backward pass of the values'
-        norm.
+        norm. If the values come from the keys' projection, their gradient is added to the keys'. Keys and values that
+        come from an earlier layer are left out.
         """
         if of_values is not None:
             (grad_TGXD[:, :, -1],) = of_values(grad_TGXD[:, :, -1])

@@ -94,7 +94,7 @@ class AttentionLayer(SelfAttention):
         return self._rotated(key, angles, len(key)), value
 
     def _rotated(self, heads_SBND: torch.Tensor, angles: torch.Tensor | None, end: int) -> torch.Tensor:
-        """Apply RoPE to the heads of the last positions before `end`. Without `angles`, return the heads unchanged."""
+        """Apply RoPE to heads whose S positions are `end - S` to `end - 1`. Without `angles`, return them unchanged."""
         if angles is None:
             return heads_SBND
         own_S11A = angles[end - len(heads_SBND) : end].flatten(1)[:, None, None]  # a pack's angles lack one dimension

@@ -42,7 +42,8 @@ def _checkpointed_forward(
 ) -> torch.Tensor:
     """Run the block's layers with activation checkpointing, by the `recompute_method` "uniform" or "block".
 
-    It replaces megatron-core's implementation, which would let no gradient reach the carried tensors.
+    This replaces megatron-core's implementation, which would let no gradient reach the tensors in `context`: the
+    per-layer inputs, and the keys and values that layers share.
     """
     layers, size = list(block.layers), block.config.recompute_num_layers
     if block.config.recompute_method == "uniform":

@@ -23,7 +23,7 @@ def plan_attention(
     position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
     has_sinks: bool = False,
 ) -> tuple[torch.Tensor, Planned]:  # fmt: skip
-    """Prepare the attention of one decode step, once for all layers with this window.
+    """Prepare the attention of one decode step, once for all layers with this sliding `window`.
 
     Return the KV page of each row's newest token, int64 [B], and the function that computes a layer's attention.
     """
@@ -47,7 +47,7 @@ def plan_attention(
 
 
 def _sharing(position_B: torch.Tensor, table_BN: torch.Tensor, page_size: int) -> list[tuple[Any, int]]:
-    """Group the rows that share leading KV pages.
+    """Group the sequences (rows) of a decode step whose KV cache begins with the same pages.
 
     Return each group's rows, as an index or a slice, with the number of leading pages that they all have in common. The
     remaining rows form one group with 0 shared pages.
@@ -107,9 +107,10 @@ class _Rows:
         return context_BGQD
 
     def _own(self, cached_PGSD: torch.Tensor) -> torch.Tensor:
-        """Return the cached keys or values [B, G, T, D] that follow the rows' shared pages.
+        """Return each sequence's cached keys or values [B, G, T, D] after the prefix pages that the group shares.
 
-        If a page holds a whole row, the result is a view, because the `Scheduler` keeps such pages in row order.
+        If one page holds a whole sequence, the result is a view, because the `Scheduler` keeps such pages in batch
+        order.
         """
         rows_BGTD = cached_PGSD[: len(self._own_BN)] if self._has_whole_rows else in_pages(cached_PGSD, self._own_BN)
         return rows_BGTD[:, :, : self._num_own]

@@ -58,7 +58,7 @@ def with_kernel(in_torch: Operation, module: str = "") -> Operation:
     The PyTorch code runs if the kernel returns `NotImplemented`. If Triton cannot compile or launch the kernel on this
     GPU, PyTorch takes over permanently, with a warning.
 
-    `module` names the kernel's module, for an operation that is defined outside this folder.
+    `module` names the kernel's module, for an operation that is defined outside `layers/`.
     """
     module = module or in_torch.__module__.replace(".layers.", ".layers.kernels.")
     has_failed = False

@@ -29,9 +29,9 @@ class Gradients:
         self._found: dict[int, torch.Tensor | None] = {}
 
     def sums(self, vector: torch.Tensor | None) -> torch.Tensor | None:
-        """Return the buffer [Z, C] that the caller must fill with partial sums of the gradient of one of `vectors`.
+        """Return the buffer [Z, C] that the caller must fill with partial sums of a bias's or norm weight's gradient.
 
-        The result is None if the vector is absent or frozen.
+        `vector` must be one of the `vectors` given to the constructor. The result is None if it is None or frozen.
         """
         return None if vector is None else self._parts[id(vector)]
 
@@ -61,9 +61,10 @@ def vectors_of(*norms: NormWeights | AllHeadsNorm | None) -> list[torch.Tensor |
 def with_autograd(
     function: Callable[[torch.Tensor, Record], torch.Tensor], x: torch.Tensor, record: Record
 ) -> tuple[torch.Tensor, Callable[[torch.Tensor, Gradients], torch.Tensor]]:
-    """Return `function(x, record)` and its backward pass, which uses autograd on a graph of its own.
+    """Return `function(x, record)` and its backward function, which uses autograd on a separate graph.
 
-    The backward pass can be called once. It adds the gradients of the record's parameters and returns that of `x`.
+    `record` is a dataclass of weights. The backward function can be called once. It stores the gradients of the
+    record's parameters in the `Gradients` that it is given, and returns the gradient of `x`.
     """
     parameters, leaves = [], [x.detach().requires_grad_()]
 

@@ -44,7 +44,7 @@ class Heads:
 
 
 def kv_key(layer: int) -> str:
-    """Return the name of a layer's keys and values among the tensors that are carried along the layers."""
+    """Return the key for a layer's keys and values in the dict of tensors that is passed from layer to layer."""
     return f"keys and values of layer {layer}"
 
 
@@ -60,7 +60,8 @@ class CachePlaces(NamedTuple):
 def angles_of_layer(table: torch.Tensor | None, options: AttentionOptions, num_channels: int) -> torch.Tensor | None:
     """Return a layer's RoPE angles [..., A]; None if the layer has no RoPE.
 
-    `table` has the angles of both kinds of layers side by side. The first kind rotates `num_channels` channels.
+    `table` has up to two sets of angles side by side, and `options.angles` is the index of this layer's set. The first
+    set rotates `num_channels` channels.
     """
     if table is None or options.angles is None:
         return None

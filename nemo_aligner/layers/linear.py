@@ -32,10 +32,10 @@ class Linear:
     def forward(
         self, x_TI: torch.Tensor, activation: Activation | None = None
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the layer's output, and the output [T, R] of LoRA's first matrix for the backward pass, or None.
+        """Return the layer's output, and the output [T, R] of LoRA's first matrix, which the backward pass needs.
 
-        A column-parallel layer adds its bias and applies `activation`. A row-parallel layer leaves its bias to the
-        caller, and may return partial sums [Z, T, O] for `add_norm`.
+        The second value is None without LoRA. A column-parallel layer adds its bias and applies `activation`. A
+        row-parallel layer leaves its bias to the caller, and may return partial sums [Z, T, O] for `add_norm`.
         """
         lora = self.lora
         if lora is None and not self.is_row_parallel:

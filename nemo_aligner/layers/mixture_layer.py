@@ -87,7 +87,10 @@ class MixtureOfExperts(MoELayer):
             self.router.register_parameter(name, scale)
 
     def forward(self, hidden_SBH: torch.Tensor) -> tuple[torch.Tensor, None]:
-        """Return the output for hidden states [S, B, H], or [S/TP, B, H] with sequence parallelism, and no bias."""
+        """Return the MoE output for hidden states [S, B, H], and None in place of an output bias.
+
+        With sequence parallelism, the hidden states and the output are [S/TP, B, H].
+        """
         wait_for_parameters(*(module for module in self.modules() if module is not self))
         mixer, hidden_MH, is_split = self.mixer(), hidden_SBH.flatten(0, 1), self.config.sequence_parallel
         if isinstance(mixer, NormedExperts):
@@ -122,10 +125,10 @@ class MixtureOfExperts(MoELayer):
 
     @torch.no_grad()
     def gather(self) -> None:
-        """With expert parallelism, all-gather copies of all experts, and keep them until training mode is set again.
+        """All-gather copies of all experts' weights, and keep the copies until training mode is set again.
 
-        All expert-parallel ranks must call this. Each replica then generates at its own pace, without waiting for the
-        others in every layer.
+        Without expert parallelism, nothing happens. All expert-parallel ranks must call this. Each replica then
+        generates at its own pace, without waiting for the others in every layer.
         """
         own = self.weights()
         if own.are_split:

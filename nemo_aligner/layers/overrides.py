@@ -11,9 +11,9 @@ def settings_of_layer(model: Mapping[str, Any], layer: int) -> Mapping[str, Any]
 
 
 def has_recurrent_layers(sublayers: Iterable[str] | None) -> bool:
-    """Return whether `GPTConfig.sublayers` lists a recurrent layer.
+    """Return whether a model's `sublayers` setting lists a recurrent layer, such as Mamba-2 or Gated DeltaNet.
 
-    The setting `recurrence` does not tell: a hybrid family has its sizes even if no layer uses them.
+    The setting `recurrence` does not tell: a hybrid model family sets it even if no layer is recurrent.
     """
     return any("recurrent" in each for each in sublayers or ())
 
@@ -25,14 +25,20 @@ def all_values(model: Mapping[str, Any], key: str) -> list[Any]:
 
 
 def num_projected_kv(layer: Mapping[str, Any]) -> int:
-    """Return how many key and value heads each group has in the QKV projection of a layer: 2, 1 or 0."""
+    """Return how many key and value heads each query group has in a layer's QKV projection.
+
+    That is usually 2. It is 1 if the values come from the keys' projection, and 0 if both come from an earlier layer.
+    """
     if layer.get("kv_source") is not None:
         return 0
     return 1 if layer.get("values_from_keys") else 2
 
 
 def pipeline_problem(model: Mapping[str, Any], num_chunks: int) -> str | None:
-    """Return why the layers cannot form `num_chunks` equal pipeline stages, virtual ones included; None if they can."""
+    """Return an error message if a layer would be in another pipeline stage than the layer whose KV it reuses.
+
+    The layers are split into `num_chunks` equal stages, virtual ones included. Return None if there is no such layer.
+    """
     overrides = model.get("layer_overrides") or ()
     for layer, own in enumerate(overrides):
         source = own.get("kv_source")

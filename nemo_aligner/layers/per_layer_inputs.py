@@ -34,7 +34,10 @@ class PerLayerEmbedding:
     norm: NormWeights
 
     def appended(self, embedded_MH: torch.Tensor, rows_MLP: torch.Tensor) -> torch.Tensor:
-        """Return the word embeddings followed by all layers' inputs, [..., H + L * P], given the tokens' table rows."""
+        """Compute every layer's per-layer input, and return the word embeddings with these appended, [..., H + L * P].
+
+        `rows_MLP` has the tokens' rows from each layer's embedding table.
+        """
         projected_MLP = (F.linear(embedded_MH, self.projection) * embedded_MH.size(-1) ** -0.5).view_as(rows_MLP)
         normed_MLP = normalize(projected_MLP, self.norm.weight, self.norm.bias, self.norm)
         inputs_MLP = (normed_MLP + scaled(rows_MLP, rows_MLP.size(-1) ** 0.5)) * 0.5**0.5
@@ -79,7 +82,7 @@ class PerLayerEmbeddingModule(MegatronModule):
         return PerLayerEmbedding(tables, self.projection.weight, self.norm.weights())
 
     def forward(self, embedded_SBH: torch.Tensor, tokens_BS: torch.Tensor) -> torch.Tensor:
-        """Return the word embeddings followed by all layers' inputs, [S, B, H + L * P].
+        """Return the word embeddings with the tokens' per-layer embeddings of all layers appended, [S, B, H + L * P].
 
         With sequence parallelism, the result has only this rank's positions, like the word embeddings.
         """
@@ -107,7 +110,10 @@ class PerLayerGateModule(ShardedModule):
         )  # fmt: skip
 
     def forward(self, hidden_SBH: torch.Tensor, input_SBP: torch.Tensor) -> torch.Tensor:
-        """Return the sublayer's normalized output [S, B, H], which is added to the residual stream."""
+        """Gate this layer's per-layer embedding `input_SBP` with the hidden states, then project and normalize it.
+
+        Return the result [S, B, H], which the caller adds to the residual stream.
+        """
         wait_for_parameters(self.gate, self.projection)
         return self.norm(self.weights(input_SBP).compute(hidden_SBH))
 
@@ -119,7 +125,7 @@ def _replicated_linear(config: GPTConfig, num_inputs: int, num_outputs: int) -> 
 
 
 def input_key(layer: int) -> str:
-    """Return the name of a layer's input among the tensors that are carried along the layers."""
+    """Return the key for a layer's per-layer embedding in the dict of tensors that is passed from layer to layer."""
     return f"input of layer {layer}"
 
 

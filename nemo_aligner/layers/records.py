@@ -10,7 +10,10 @@ Record = TypeVar("Record")
 
 
 def tensors_of(record: Any) -> list[torch.Tensor]:
-    """Return all tensors in a record, in the order of its fields."""
+    """Return all tensors in a dataclass or tuple of weights, in field order.
+
+    Nested dataclasses and tuples are searched too, and a module contributes its parameters.
+    """
     tensors = []
     for value in record if isinstance(record, tuple) else vars(record).values():
         if isinstance(value, torch.Tensor):
@@ -23,7 +26,10 @@ def tensors_of(record: Any) -> list[torch.Tensor]:
 
 
 def map_tensors(record: Record, function: Callable[[torch.Tensor], torch.Tensor]) -> Record:
-    """Return a copy of a record with `function` applied to each tensor. Modules in it stay as they are."""
+    """Return a copy of a dataclass or tuple of weights with `function` applied to each tensor, recursively.
+
+    Modules in it stay as they are.
+    """
 
     def mapped(value: Any) -> Any:
         if isinstance(value, torch.Tensor):

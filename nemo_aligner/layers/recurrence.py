@@ -60,7 +60,10 @@ class StateSpec:
 
 
 def num_projected(sizes: Mapping[str, Any]) -> int:
-    """Return the number P of the input projection's columns over all ranks; `sizes` is `GPTConfig.recurrence`."""
+    """Return the output width of a recurrent layer's input projection, over all tensor-parallel ranks.
+
+    `sizes` is `GPTConfig.recurrence`.
+    """
     num_values = sizes["num_heads"] * sizes["value_dim"]
     if sizes["kind"] == "short_conv":
         return 3 * num_values
@@ -77,7 +80,9 @@ class Recurrence:
     conv_bias: torch.Tensor | None
 
     def scan(self, projected_TP: torch.Tensor, segments: Segments, state: State | None) -> tuple[torch.Tensor, State]:
-        """Return the outputs [T, N * V] of sequences, and their final states. The result is differentiable.
+        """Run the recurrence over sequences laid end to end, and return the outputs [T, N * V] and the final states.
+
+        The result is differentiable.
 
         Args:
             state: the states [Q, ...] before these tokens, which are not modified; None at the sequences' start.
@@ -93,7 +98,10 @@ class Recurrence:
         raise NotImplementedError
 
     def _convolve(self, signal_TC: torch.Tensor, segments: Segments, state: State | None) -> tuple[torch.Tensor, State]:
-        """Return the causal convolution of sequences, float32 [T, C], and the state with its window updated."""
+        """Return the causal convolution of sequences, float32 [T, C], and a new state.
+
+        The new state's `window` holds each sequence's last inputs, from which the convolution can continue.
+        """
         state = state or self.spec.zeros((len(segments),), signal_TC.dtype, signal_TC.device)
         windows = segments.windows(self.spec.conv_size)
         inputs = torch.cat([state.window.flatten(0, 1), signal_TC]).index_select(0, windows.sources)
@@ -167,9 +175,10 @@ class LinearRecurrence(Recurrence):
         return self._gated(output_BNV, heads[2], gate_BNV).to(signal_BC.dtype)
 
     def _split(self, projected_TP: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Split the projection into the convolution's input [T, C], the gates [T, N, V] and the rates [1 or 2, T, N].
+        """Split the input projection into the convolution's input [T, C], the output gates [T, N, V] and the rates.
 
-        The gates and the rates are float32.
+        The rates [1 or 2, T, N] are each head's raw values for its decay and, in the delta rule, for beta. The gates
+        and the rates are float32.
         """
         spec = self.spec
         heads_per_group, num_convolved = spec.num_heads // spec.num_groups, spec.num_convolved // spec.num_groups

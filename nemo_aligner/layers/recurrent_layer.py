@@ -85,7 +85,7 @@ class RecurrentLayer(ShardedModule):
         self, hidden_SBH: torch.Tensor, inference_params: Any = None, packed_seq_params: PackedSequences | None = None,
         **_: Any,
     ) -> tuple[torch.Tensor, None]:  # fmt: skip
-        """Run the layer causally over each row, or each sequence of a pack, and return its output and output bias.
+        """Run the layer causally over each row of a batch, or each packed sequence; return the output and its bias.
 
         An attention mask has no effect.
         """

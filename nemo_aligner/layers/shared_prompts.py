@@ -27,9 +27,10 @@ class Bundle:
 
 
 def bundles_of(rows: Sequence[tuple[torch.Tensor, torch.Tensor]], lengths: list[int], max_tokens: int) -> list[Bundle]:
-    """Partition the rows from `rows_of` into shared-prefix groups. Only tokens before a row's loss are shared.
+    """Partition a batch's rows into groups that share a token prefix, so that it is computed once per group.
 
-    A row that shares nothing is a group of its own.
+    Each row is a pair of its tokens and its loss weights. Only tokens before a row's first nonzero weight are shared. A
+    row that shares nothing, or too little to pay off, is a group of its own.
 
     Args:
         lengths: the length of each row in a pack, without sharing.

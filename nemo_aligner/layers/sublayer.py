@@ -112,7 +112,11 @@ class Sublayer:
 
 
 def with_carried(sublayers: tuple[Sublayer, ...], carried: Mapping[str, torch.Tensor]) -> tuple[Sublayer, ...]:
-    """Return the sublayers with the tensor that each mixer `reads` from `carried` put into its field `carried`."""
+    """Return the sublayers with each mixer given the tensor that it needs from earlier in the model.
+
+    Such a tensor is a per-layer embedding, or an earlier layer's keys and values. The mixer's field `reads` is the
+    tensor's key in `carried`, and a copy of the mixer gets the tensor in its field `carried`.
+    """
 
     def bound(sublayer: Sublayer) -> Sublayer:
         mixer: Any = sublayer.mixer

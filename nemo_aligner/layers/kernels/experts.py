@@ -83,7 +83,10 @@ def by_experts(chosen_C: torch.Tensor, num_experts: int) -> tuple[torch.Tensor, 
 
 @triton.jit(do_not_specialize=["size"])
 def _order_kernel(chosen, order, counts, size, BLOCK: tl.constexpr, EARLY: tl.constexpr):
-    """Sort the choices' indices by expert, and count each expert's choices: a counting sort, one program per expert."""
+    """Sort the indices of the (token, expert) assignments by expert, and count each expert's assignments.
+
+    This is a counting sort, with one program per expert.
+    """
     let_next_begin(EARLY)
     expert, c, first, count = tl.program_id(0), tl.arange(0, BLOCK), 0, 0
     wait_for_previous(EARLY)
@@ -159,7 +162,7 @@ def _grouped(
 
 @functools.cache
 def _on_device(distances: tuple[int, ...], device: torch.device) -> torch.Tensor:
-    """Return the offsets of the experts' matrices from the first one as a tensor on the device.
+    """Return `distances`, the memory offsets of the experts' matrices from the first matrix, as a device tensor.
 
     Each expert has its own parameters, wherever its optimizer has put them. The tensor is cached so that CUDA graphs
     can keep reading it.
@@ -200,7 +203,7 @@ def _grouped_kernel(
 
 
 def _of_matrices(grad_CO: torch.Tensor, x_CI: torch.Tensor, counts_E: torch.Tensor) -> torch.Tensor:
-    """Return the gradients of all experts' matrices, [E, O, I]."""
+    """Return the weight gradients [E, O, I] of a grouped GEMM, from output gradients and inputs sorted by expert."""
     size_out, size_in, tile = grad_CO.size(1), x_CI.size(1), 128 if x_CI.itemsize == 2 else 32
     grad_EOI = x_CI.new_empty(len(counts_E), size_out, size_in)
     _of_matrices_kernel[(triton.cdiv(size_in, tile), triton.cdiv(size_out, tile), len(counts_E))](

@@ -44,7 +44,7 @@ def heads_gradient_(
 
 
 def _options(layer: Heads, rope_T2A: torch.Tensor | None) -> dict[str, Any] | None:
-    """Return the keyword arguments of this module's kernels for a layer; None if the kernels do not support it.
+    """Return the keyword arguments of the QK-norm and RoPE kernels for a layer; None if they do not support it.
 
     They do not support a LayerNorm, a norm over heads that are split across ranks, or an odd number of channels.
     """

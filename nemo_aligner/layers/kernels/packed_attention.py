@@ -106,7 +106,10 @@ def _queries_kernel(
     WINDOW: tl.constexpr, OWN: tl.constexpr, OTHERS: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr,
     SCALE: tl.constexpr, SOFTCAP: tl.constexpr,
 ):  # fmt: skip
-    """Compute the attention output of a block of queries or, given the gradient `of_context`, their gradient."""
+    """Compute the attention output of a block of queries, and the log of each query's softmax denominator.
+
+    Given the output's gradient `of_context`, compute the gradient of the queries instead.
+    """
     n, d, width = tl.program_id(0), tl.arange(0, BLOCK_D)[None, :], G * (Q + 2) * D
     place, start, length, whole = _sequence(table, tl.program_id(1))
     first = (tl.cdiv(length, OWN) - 1 - tl.program_id(2)) * OWN  # those with the most keys begin
@@ -148,7 +151,10 @@ def _keys_kernel(
     OWN: tl.constexpr, OTHERS: tl.constexpr, D: tl.constexpr, BLOCK_D: tl.constexpr, SCALE: tl.constexpr,
     SOFTCAP: tl.constexpr,
 ):  # fmt: skip
-    """Compute one query head's gradient for a block of keys and values, over all sequences that attend to the block."""
+    """Compute the gradient of a block of keys and values that comes from one query head.
+
+    The gradient is summed over all sequences that attend to the block.
+    """
     n, number, d, width = tl.program_id(0), tl.program_id(1), tl.arange(0, BLOCK_D)[None, :], G * (Q + 2) * D
     place, start, length, _ = _sequence(table, number)
     first, end = start + tl.program_id(2) * OWN, start + length

@@ -30,7 +30,7 @@ class Tile(NamedTuple):
     warps: int = 4
 
     def options(self, x_MI: torch.Tensor, activation: Activation | None) -> dict[str, Any]:
-        """Return the launch arguments of a kernel that calls `tile_product`.
+        """Return the keyword arguments that launch a matmul kernel with this tile's sizes and the activation.
 
         The number of stages is reduced if shared memory has no room for all of them.
         """

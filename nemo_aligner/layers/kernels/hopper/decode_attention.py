@@ -26,9 +26,10 @@ _PAGE, _SPAN, _FIRST, _END, _ENTRY = map(tl.constexpr, range(5))
 def plan_parts(
     table_BN: torch.Tensor, plan: tuple[torch.Tensor, ...], num_programs: int, page_size: int, num_stages: int
 ) -> Callable[..., None]:
-    """List the KV pages that each program reads, and return the function that computes a layer's partial results.
+    """List the KV pages that each kernel program reads in a decode step, once for all layers.
 
-    `plan` must count in blocks of whole pages.
+    Return a function that fills a layer's buffers with partial attention results, which are merged afterwards. `plan`,
+    the division of the work among the programs, must count in blocks of whole pages.
     """
     (num_rows, num_pages), (bounds_B4, costs_B2, ends, bundle_BK) = table_BN.shape, plan
     longest = triton.cdiv(num_rows * (num_pages + 1), num_programs) + num_stages
@@ -106,7 +107,7 @@ def _page_and_end(entries, step):
 
 @gluon.jit
 def _fetch(cache, stage, page_and_end, is_wanted):
-    """Start loading a page's keys and values into a stage of the rings, if `is_wanted`.
+    """Start loading a KV page's keys and values into a stage of the shared-memory ring buffers, if `is_wanted`.
 
     The block of a page that is not full begins before the page, so that no position after the span is read.
     """
@@ -123,9 +124,10 @@ def _part(
     heads, cache, entries, steps, row, bundles, parts, log_totals, Q: gl.constexpr, K: gl.constexpr,
     BLOCK_Q: gl.constexpr, SCALE: gl.constexpr, SOFTCAP: gl.constexpr,
 ):  # fmt: skip
-    """Compute and store the partial attention result over this program's pages of one span.
+    """Compute and store the partial attention result over this program's KV pages of one range of positions.
 
-    The span is the prefix that `row` shares with its shared-prefix group or, if `bundles` is None, the row's own span.
+    The range is the prefix that sequence `row` shares with its shared-prefix group or, if `bundles` is None, the
+    positions that the sequence does not share.
     """
     keys, _, key_ring, value_ring, ready = cache
     first_step, end_step, num_steps = steps

@@ -63,16 +63,17 @@ def _num_parts(num_tokens: int, num_tiles: int, num_sms: int) -> int:
 
 
 def _pieces(num_tokens: int) -> tuple[int, ...]:
-    """Return one or two block sizes that together hold `num_tokens`. They are powers of two, as blocks must be."""
+    """Return one or two block sizes whose sum is at least `num_tokens`. Each is a power of two, as blocks must be."""
     whole = max(8, triton.next_power_of_2(num_tokens))
     rest = max(16, triton.next_power_of_2(max(1, num_tokens - whole // 2)))
     return (whole // 2, rest) if rest < whole // 2 else (whole,)
 
 
 def _ring(column_bytes: int, at_once: int) -> tuple[int, int] | None:
-    """Return the number of ring stages and the inputs per stage, if `at_once` programs share an SM; None if none fit.
+    """Size a matmul's ring buffer in shared memory, given that `at_once` programs share an SM.
 
-    More inputs per stage are preferred, because long pieces of a weight's rows are read faster.
+    Return the number of pipeline stages and the input columns per stage, or None if too few stages fit. More columns
+    per stage are preferred, because long pieces of a weight's rows are read faster.
     """
     for tile_i in (256, 128, 64):
         num_stages = (_KIB_OF_SM // at_once - 2) * 1024 // (column_bytes * tile_i)
@@ -86,11 +87,10 @@ def _product_kernel(
     x, rest_of_x, weight, bias, y, num_tokens, size_out, num_steps, STAGES: gl.constexpr, STAGE_BYTES: gl.constexpr,
     LAG: gl.constexpr, NAME: gl.constexpr, HALVES: gl.constexpr, BEFORE_NORM: gl.constexpr,
 ):  # fmt: skip
-    """Compute one tile of outputs for all tokens, over one split-K part of the inputs.
+    """Compute one tile of a matmul's outputs for all tokens, over one split-K part of the inputs.
 
-    There is an accumulator for each piece of the tokens and each half of a gated weight.
-
-    The tensor cores may be LAG steps behind, whose stages cannot be filled meanwhile.
+    There is an accumulator for each block of tokens and each half of a gated weight. The tensor cores may be LAG steps
+    behind, and the shared-memory stages of those steps cannot be refilled meanwhile.
     """
     let_next_begin(not BEFORE_NORM)  # a norm that begins early costs a layer up to 3 us
     TILE_O: gl.constexpr = weight.block_shape[0]
@@ -133,7 +133,7 @@ def _product_kernel(
 
 @gluon.jit
 def _operand(matrix, first_row, STAGES: gl.constexpr):
-    """Allocate a ring in shared memory for blocks of a matrix, and return it with the matrix and the first row."""
+    """Allocate a shared-memory ring buffer for blocks of a matrix, and return `(buffer, matrix, first_row)`."""
     shape: gl.constexpr = [STAGES, matrix.block_shape[0], matrix.block_shape[1]]
     return gl.allocate_shared_memory(matrix.dtype, shape, matrix.layout), matrix, first_row
 

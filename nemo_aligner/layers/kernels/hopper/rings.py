@@ -32,7 +32,7 @@ def stage_barriers(STAGES: gl.constexpr):
 
 @gluon.jit
 def filled_stage(ready, step):
-    """Wait until the ring stage of a loop step is filled, and return the stage's index."""
+    """Wait until the ring buffer's stage for this loop step is loaded into shared memory, and return its index."""
     stage = step % ready.shape[0]
     mbarrier.wait(ready.index(stage), step // ready.shape[0] % 2)
     return stage
