@@ -16,7 +16,7 @@ from nemo_aligner.log import log
 
 
 def encoded(state: Mapping[str, Any]) -> dict[str, str]:
-    """Return each value of `state`, except the step counters, serialized as base64 text.
+    """Return the entries of a trainer's `state`, except the step counters, each value serialized as base64 text.
 
     A value that cannot be stored is left out with a warning, so that the other values are still saved.
     """
@@ -36,7 +36,10 @@ def encoded(state: Mapping[str, Any]) -> dict[str, str]:
 
 
 def decoded(texts: Mapping[str, str]) -> dict[str, Any]:
-    """Deserialize the base64 texts of `encoded`. Tensors are on the CPU, and NumPy arrays have become lists."""
+    """Return the values of a trainer's state by name, deserialized from the base64 `texts` in a checkpoint.
+
+    Tensors are on the CPU, and NumPy arrays have become lists.
+    """
     return {name: _value_of(text) for name, text in texts.items()}
 
 

@@ -20,7 +20,9 @@ DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
 def saving_in_background(
     callback: Any, known_to_all_ranks: tuple[type[BaseException], ...] = (), is_expected: bool = True
 ) -> Iterator[None]:
-    """Make saves within the context block only until the state is copied; the training loop polls `advance_save`.
+    """Make the checkpoint `callback` write its checkpoints in the background within the context.
+
+    A save then blocks only until the state is copied. The training loop polls `advance_save` to complete it.
 
     On exit, waits for a save in flight, also after exceptions of the types in `known_to_all_ranks`, which every rank
     raises. After any other exception, a rank of a multi-rank job must not wait, as the other ranks may not join.
@@ -65,11 +67,11 @@ def saves_in_background(callback: Any) -> bool:
 
 
 def advance_save(callback: Any, wait: bool = False) -> None:
-    """Advance the save in flight, if any, as far as possible without blocking, or to completion if `wait`.
+    """Advance the checkpoint `callback`'s background save as far as it can without blocking, or to its end if `wait`.
 
-    Once it is complete, rank 0 calls the callback's `on_saved`, if it has one.
-    With no save in flight, start allocating host memory for the next one. Collective over all ranks; a no-op for a
-    callback that has no `background_save`.
+    Once the save is complete, rank 0 notifies the loggers and calls the callback's `on_saved`, if it has one. With no
+    save in flight, start allocating host memory for the next one. Collective over all ranks; a no-op for a callback
+    that has no `background_save`.
 
     Raises:
         OSError: on every rank, if any rank could not write, unless because the disk is full.
@@ -92,7 +94,10 @@ def advance_save(callback: Any, wait: bool = False) -> None:
 
 @contextlib.contextmanager
 def surviving_a_full_disk(callback: Any) -> Iterator[None]:
-    """Roll the callback's state back if a save fails; if the disk is full, log the error instead of raising it."""
+    """Roll the checkpoint `callback`'s state back if a save within the context raises an OSError.
+
+    A full disk is logged, so that training continues. Any other error is raised again.
+    """
     try:
         yield
     except OSError as error:

@@ -35,7 +35,10 @@ def reload_stochastically_(model: Any, stored: StoredTensors) -> None:
 
 
 def _copy_shard(weight: torch.Tensor, shard: ShardedTensor) -> None:
-    """Copy the shard's slice of the whole `weight` into the shard, whose vocabulary may have more padding."""
+    """Copy a shard's slice of the unsharded `weight` into `shard.data`.
+
+    The shard may have more rows of vocabulary padding than `weight`; these rows stay unchanged.
+    """
     offsets = shard.global_offset[shard.prepend_axis_num :]
     part = weight[tuple(slice(start, start + size) for start, size in zip(offsets, shard.local_shape, strict=True))]
     shard.data[: len(part)] = part

@@ -30,17 +30,19 @@ _TENSORS = "__0_0.distcp"
 
 
 def step_of_archive(archive: Path, key: str = _STEP) -> int | None:
-    """Return the step that an archive's config records under `key`; None if it records none.
+    """Return the training step that a `.nemo` archive's config records under `key`; None if it records none.
 
-    By default, this is the step of the checkpoint that `write_archive` made the archive from. With `RUN_STEP`, it is
-    the number of steps that the run had done.
+    By default, this is the step of the checkpoint that the archive was made from. With the key `RUN_STEP`, it is the
+    number of steps that the run had done when it wrote its final archive.
     """
     with opened(archive, only={CONFIG_FILE}) as found:
         return OmegaConf.select(found.config(), key)
 
 
 def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: int | None = None) -> None:
-    """Write a checkpoint's model as a `.nemo` archive, as a run does at its end; only the adapters if it trains any.
+    """Write a checkpoint's model as a `.nemo` archive, as a run does at its end.
+
+    If the run trains adapters, such as LoRA, the archive holds only the adapters' weights.
 
     After a failure, an existing file at `archive` is unchanged.
 
@@ -82,7 +84,10 @@ def _config_of(checkpoint: Path) -> DictConfig:
 
 
 def _take_artifacts(config: DictConfig, like: str | Path) -> set[str]:
-    """Copy into `config` the settings of the archive `like` that name files in that archive, and return the names."""
+    """Copy the settings that name bundled files, such as the tokenizer's, from the archive `like` into `config`.
+
+    Return the names of these files in the archive.
+    """
     with opened(like, only={CONFIG_FILE}) as other:
         stored = OmegaConf.to_container(other.config())
     found = {key: value for key, value in leaves(stored) if isinstance(value, str) and value.startswith(_ARTIFACT)}
@@ -92,7 +97,10 @@ def _take_artifacts(config: DictConfig, like: str | Path) -> set[str]:
 
 
 def _add_weights(target: tarfile.TarFile, checkpoint: Path) -> None:
-    """Add the model's tensors as a distributed checkpoint, in a single file unless their format is zarr."""
+    """Add a checkpoint's model tensors to the tar file `target`, as a distributed checkpoint.
+
+    The tensors go into a single file, unless their format is zarr.
+    """
     _add(target, f"{FOLDER}/{COMMON_STATE_FNAME}", _saved({}))
     _add(target, f"{FOLDER}/{LAST_FILE}", (checkpoint / LAST_FILE).read_bytes())
     if not (checkpoint / METADATA).exists():
