@@ -30,7 +30,7 @@ REMOVED_NAMES = {
 
 
 def install_hook() -> None:
-    """Apply the workarounds to all later imports of NeMo and megatron-core."""
+    """Install the import hook that lets NeMo and megatron-core be imported with their current dependencies."""
     # After the finders that delegate to the remaining ones, such as that of wrapt's post-import hooks.
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())
     sys.meta_path.append(_MissingMegatron())
@@ -98,7 +98,10 @@ def _torchscript_decorator() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _placeholders() -> Iterator[None]:
-    """Make NeMo's import statements return placeholders for `UNUSED_PACKAGES` and `REMOVED_NAMES` that are missing.
+    """Make NeMo's imports of missing packages and names return placeholders within the context, instead of failing.
+
+    This applies to `UNUSED_PACKAGES`, which only NeMo's other models need, and to `REMOVED_NAMES`, which newer
+    libraries have removed.
 
     Entries in `sys.modules` would make other libraries believe that the packages are installed. Removal: with a NeMo
     that imports its models lazily and supports transformers 5 and Lightning 2.6.

@@ -45,7 +45,9 @@ Rewrite = Callable[[ModuleType, ast.Module], None]  # edits a module's AST, and 
 
 
 def install_hook() -> None:
-    """Install the import hook that defers the unused imports of the modules that are imported from now on.
+    """Install the import hook that defers the slow imports of NeMo and its dependencies until their first use.
+
+    It affects only the modules that are imported from now on.
 
     Call it before `imports.install_hook`, whose finder handles all modules of NeMo.
     """
@@ -111,7 +113,7 @@ def _defer_imports(module: ModuleType, source: ast.Module) -> None:
 
 
 def _remove_imports(module: ModuleType, source: ast.Module) -> dict[str, tuple[str, str]]:
-    """Remove the deferred `from ... import` statements from `source`.
+    """Remove the top-level `from ... import` statements that are to be imported lazily from a module's AST, `source`.
 
     Return, for each name that they would have defined, the module that it comes from and its name in that module.
     """

@@ -32,7 +32,7 @@ def apply() -> None:
 
 
 def _aligned_order(parameters: list[torch.nn.Parameter], bucket_size: int | None) -> list[torch.nn.Parameter]:
-    """Return the parameters, with a tied embedding moved to the end if its bucket would otherwise be misaligned.
+    """Return the parameters, with a tied embedding moved to the end if its gradient bucket would be misaligned.
 
     The buffer is filled from the last parameter, so the embedding then begins at offset 0.
     """

@@ -11,7 +11,10 @@ _FUNCTIONS = (torch.cos, torch.sin, torch.exp, torch.log, torch.sqrt, torch.tanh
 
 
 def apply() -> None:
-    """Call each function that the models use on a tensor that is too small to be split between threads."""
+    """Call MKL's vector math functions (cos, exp and others) once in one thread, so that MKL picks accurate kernels.
+
+    The tensor is too small to be split between threads.
+    """
     for dtype in (torch.float32, torch.float64):
         for function in _FUNCTIONS:
             function(torch.ones(1, dtype=dtype, device="cpu"))

@@ -1,4 +1,4 @@
-"""Keeps the store keys of a restarted job apart from the keys of its earlier starts.
+"""Keeps the store keys of a restarted job apart from the keys of its earlier launches.
 
 torchrun keeps its store when it restarts the workers (`--max-restarts`), but `init_process_group` assumes a new one. A
 rank can then read the address that another had before the restart, and fails to connect.
@@ -17,13 +17,19 @@ _token: str | None = None
 
 
 def name_this_start(token: str) -> None:
-    """Set the name that all hosts have agreed on for this start of the job, as their restart counts can differ."""
+    """Store `token` as the name of this launch of the job, which prefixes its keys in torch's distributed store.
+
+    All hosts have agreed on the token. Their restart counts cannot serve as the name, as they can differ.
+    """
     global _token
     _token = token
 
 
 def name_of_start() -> str:
-    """Return a name that all ranks share, and that differs in each restart by torchrun."""
+    """Return a name for this launch of the job, which all ranks share and which differs after each restart by torchrun.
+
+    The name is "0" unless torchrun keeps its distributed store across restarts.
+    """
     if not _is_store_kept():
         return "0"
     return _token or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
@@ -31,7 +37,11 @@ def name_of_start() -> str:
 
 @contextlib.contextmanager
 def without_stale_keys() -> Iterator[None]:
-    """Make `init_process_group`, within this context, prefix its store keys with the name of this start of the job."""
+    """Make `init_process_group` prefix its store keys with a name unique to this launch of the job, within the context.
+
+    After a restart by torchrun, the ranks then do not read the keys of an earlier launch. Nothing changes unless
+    torchrun keeps its store, and the job either runs on one host or its hosts have agreed on a name.
+    """
     original = dist.init_process_group
 
     @functools.wraps(original)

@@ -23,7 +23,10 @@ def without_hub_kernels() -> Iterator[None]:
 
 
 def drop_named_kernels_(config: Any) -> None:
-    """Reset the implementations of attention and experts that a config.json chooses, as they may name a kernel."""
+    """Reset the attention and experts implementations of a transformers `config` to None, in place.
+
+    A config.json may name a kernel from the Hugging Face hub there, which transformers would download.
+    """
     config._attn_implementation = config._experts_implementation = None
 
 

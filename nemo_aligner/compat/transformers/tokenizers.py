@@ -75,7 +75,7 @@ def _read_json(source: str, name: str) -> dict[str, Any]:
 
 
 def apply() -> None:
-    """Make NeMo load its `huggingface` and `megatron` tokenizers with this module's `from_pretrained`."""
+    """Patch NeMo to load its `huggingface` and `megatron` tokenizers with the token ids that transformers 4 gave."""
     from nemo.collections.common.tokenizers.huggingface import auto_tokenizer
 
     auto_tokenizer.AUTOTOKENIZER = SimpleNamespace(from_pretrained=from_pretrained)
