@@ -73,14 +73,16 @@ def is_left_out(name: str) -> bool:
 
 
 def with_adapter(model: Any, adapter: Adapter, vocab_size: int = 0, expert_layout: ExpertLayout | None = None) -> Any:
-    """Return PEFT's wrapper of the model, with all of the adapter's weights that affect text.
+    """Apply a PEFT `adapter` to a transformers `model`, and return PEFT's wrapper of the model.
+
+    Adapter weights that do not affect text, such as a vision encoder's, are left out with a warning.
 
     Args:
         vocab_size: embeddings are added up to this number, unless the adapter has its own.
         expert_layout: the layout of `lora_B` on fused experts, which overrides the one in the adapter's config.
 
     Raises:
-        Unfit: if the adapter lacks a weight that its config implies, or has one that the model has no place for.
+        Unfit: if the adapter lacks a weight that its config implies, or has one that the model lacks.
         Refused: if its config scales trained weights by 0, or if the experts' layout is unknown or does not apply.
     """
     import peft
@@ -103,7 +105,10 @@ def with_adapter(model: Any, adapter: Adapter, vocab_size: int = 0, expert_layou
 
 
 def _used_weights(model: Any, weights: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return the weights without those of modules that compute nothing for a text, and warn with their number."""
+    """Return an adapter's `weights` without the tensors that the model does not use for text.
+
+    A warning gives the number of tensors that are left out.
+    """
     modules = dict(model.named_modules())
 
     def is_spare(name: str) -> bool:
@@ -146,7 +151,10 @@ def _without_left_out_modules(model: Any) -> Iterator[None]:
 
 
 def _resize_embeddings_(model: Any, weights: Mapping[str, torch.Tensor], vocab_size: int) -> None:
-    """Give the model as many embeddings as the adapter has, or otherwise at least `vocab_size`."""
+    """Resize the model's token embeddings, in place, to the size of the embeddings in an adapter's `weights`.
+
+    If the adapter has no embeddings, the model's embeddings grow to at least `vocab_size`.
+    """
     embeddings = model.get_input_embeddings()
     name = next(name for name, module in model.named_modules() if module is embeddings)
     own = re.compile(rf"\.{re.escape(name)}\.(token_adapter\.)?(base_layer\.)?weight$")
@@ -156,7 +164,10 @@ def _resize_embeddings_(model: Any, weights: Mapping[str, torch.Tensor], vocab_s
 
 
 def _check_scaling(adapted: Any, settings: Mapping[str, Any]) -> None:
-    """Raise Refused if `lora_alpha` is 0 for a layer. A 0 in `alpha_pattern` is taken as intended."""
+    """Raise Refused if the adapter's `lora_alpha` is 0 and so turns a LoRA layer off.
+
+    A 0 in `alpha_pattern` is taken as intended.
+    """
     scalings = (getattr(layer, "scaling", None) for layer in adapted.modules())
     has_zero = any(isinstance(each, dict) and each.get("default") == 0 for each in scalings)
     if has_zero and settings.get("lora_alpha") == 0:

@@ -75,7 +75,11 @@ def in_peft_layout(
 
 
 def _layout(settings: Mapping[str, Any], parameter: str, family: str) -> str:
-    """Return the layout of B that adapter_config.json states or implies for one parameter of the experts."""
+    """Return the order of the columns of `lora_B` for one fused expert parameter: "rank_major" or "grouped_by_expert".
+
+    The order is stated or implied by `settings`, the contents of adapter_config.json. Raises Refused if Unsloth trained
+    the adapter and the order cannot be told.
+    """
     origin = settings.get("auto_mapping") or {}
     for section in (settings, origin):  # Unsloth repeats its keys there
         details = ((section.get(_DETAILS_KEY) or {}).get("parameters") or {}).get(parameter) or {}

@@ -16,7 +16,7 @@ _MAX_LISTED = 10
 
 
 def is_run(path: Path) -> bool:
-    """Return whether `path` is the folder of a run that has begun to train, not a model folder with `checkpoints`."""
+    """Return whether `path` is a training run's folder: it has `checkpoints`, and is not itself a model or adapter."""
     return (path / "checkpoints").is_dir() and not ((path / "config.json").exists() or is_adapter(path))
 
 
@@ -72,7 +72,7 @@ def _is_model(folder: Path) -> bool:
 
 
 def _models_in(folder: Path, depth: int) -> Iterator[Path]:
-    """Yield the models in a folder's subfolders, down to this depth, without the models within other models."""
+    """Yield the model and adapter folders up to `depth` levels below `folder`, without searching inside of them."""
     for inner in folder.iterdir() if depth else ():
         if inner.name.startswith(".") or not (inner.is_dir() and os.access(inner, os.R_OK | os.X_OK)):
             continue

@@ -31,7 +31,7 @@ def quiet_transformers() -> Iterator[None]:
 
 
 def read_model_config(source: str, **options: Any) -> Any:
-    """Return the config of a folder or a Hub model, set so that transformers loads none of its code or kernels."""
+    """Return the transformers config of a local or Hub model, set so that loading it runs no remote code or kernel."""
     config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False, **options)
     drop_named_kernels_(config)
     return config

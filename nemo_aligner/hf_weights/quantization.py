@@ -38,13 +38,19 @@ def quantization_of(config: Mapping[str, Any]) -> Quantization | None:
 
 
 def modelopt_algorithm(section: Mapping[str, Any]) -> str | None:
-    """Return the format that a `quantization_config` or `MODELOPT_CONFIG` names; None if it is not ModelOpt's."""
+    """Return the name of the NVIDIA ModelOpt quantization algorithm in `section`, such as "FP8"; None if it has none.
+
+    `section` is the `quantization_config` of a config.json, or the contents of hf_quant_config.json.
+    """
     is_of_modelopt = str(section.get("quant_method", "modelopt")).startswith("modelopt")
     return (section.get("quantization") or section).get("quant_algo") if is_of_modelopt else None
 
 
 def modelopt_refusal(algorithm: str) -> str:
-    """Return the error message for weights in this ModelOpt format whose config.json names no readable format."""
+    """Return the error message that rejects weights which NVIDIA's ModelOpt has quantized with `algorithm`.
+
+    For FP8, the message says what to add to config.json. Otherwise it asks for the unquantized model.
+    """
     if algorithm in _FP8_OF_MODELOPT:
         entry = json.dumps({"quant_method": "modelopt", "quant_algo": algorithm})
         remedy = f'add "quantization_config": {entry} to config.json'
