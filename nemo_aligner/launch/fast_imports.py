@@ -9,9 +9,10 @@ _may_freeze = False
 
 @contextlib.contextmanager
 def freezing_imports() -> Iterator[None]:
-    """Let `long_lived_objects` freeze objects (`gc.freeze`) within the context, and unfreeze all objects on exit.
+    """Allow `gc.freeze` after imports within the context, and unfreeze all objects on exit.
 
-    Afterwards, all objects are finalized as usual.
+    Each `long_lived_objects` block within the context freezes the existing objects, so that the garbage collector skips
+    them. After the context, all objects are finalized as usual.
     """
     global _may_freeze
     _may_freeze = True
@@ -24,10 +25,11 @@ def freezing_imports() -> Iterator[None]:
 
 @contextlib.contextmanager
 def owning_the_process() -> Iterator[None]:
-    """Let `long_lived_objects` freeze objects within the context, and freeze all objects (`gc.freeze`) on exit.
+    """Allow `gc.freeze` after imports within the context, and freeze all objects on exit so that the process ends fast.
 
-    It wraps all the work of a process, whose objects are then not collected at its exit either. Do not use it for a
-    user's script, whose objects, such as files with buffered output, must be finalized.
+    Each `long_lived_objects` block within the context freezes the existing objects. The context wraps all the work of a
+    process, whose objects are then not collected at its exit either. Do not use it for a user's script, whose objects,
+    such as files with buffered output, must be finalized.
     """
     try:
         with freezing_imports():

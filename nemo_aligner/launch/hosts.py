@@ -37,7 +37,7 @@ class HostReport:
     warnings: list[str] = field(default_factory=list)
 
     def warn(self) -> None:
-        """Log the warnings. A job does so at its start, and again in its closing lines."""
+        """Log the warnings about differences between the hosts. A job logs them as it begins, and again as it ends."""
         for warning in self.warnings:
             log.warning(warning)
 
@@ -50,9 +50,9 @@ Consequence = Callable[[Collection[int], Collection[str]], tuple[str, bool]]
 def compare_hosts(
     meeting: Meeting, folder: Path | None, facts: Mapping[str, object], consequence: Consequence
 ) -> HostReport:
-    """Check that all hosts share `folder` and agree on `facts`, warn of differences, and return the report.
+    """Check that all hosts share `folder` and agree on `facts`, warn of differences, and return a report of both.
 
-    The folder is tested by writing files to it. Collective over the meeting.
+    The folder is tested by writing files to it. Collective over all processes in `meeting`.
 
     Args:
         folder: the folder of the run or job. None stands for the first process's folder.
@@ -60,7 +60,7 @@ def compare_hosts(
         consequence: describes the effect of a folder that is not shared, and says whether the job must stop.
 
     Raises:
-        ConfigError: in every process, if results would be lost.
+        ConfigError: in every process, if the folder is not shared and `consequence` says that the job must stop.
     """
     store, own = meeting.store, {"the version of megatron-rs": __version__, **facts}
     own = {name: json.dumps(value, sort_keys=True, default=str) for name, value in own.items()}
@@ -117,7 +117,10 @@ def _ranks_without(folder: Path, meeting: Meeting) -> list[int]:
 
 
 def _appears(paths: list[Path]) -> bool:
-    """Wait until these paths in one folder exist, or until NFS's caches must have expired. Return whether they do."""
+    """Wait until all `paths`, which are in one folder, exist, and return whether they do.
+
+    The wait ends after `VISIBLE_S` seconds, when NFS's caches must have expired.
+    """
     deadline = time.monotonic() + VISIBLE_S
     while (paths := [path for path in paths if not os.path.exists(path)]) and time.monotonic() < deadline:
         time.sleep(_POLL_S)
@@ -130,7 +133,10 @@ def _appears(paths: list[Path]) -> bool:
 def _verdict(
     meeting: Meeting, folder: Path, missing: list[int], consequence: Consequence
 ) -> tuple[str | None, list[int], list[str]]:
-    """Return the error message or None, the nodes that do not share the folder, and the warnings about the hosts."""
+    """Summarize the comparison of the hosts, given the ranks (`missing`) that do not share `folder` with rank 0.
+
+    Return the error message if the job must stop (else None), the nodes of these ranks, and the warnings.
+    """
     hosts, differences = zip(*(json.loads(meeting.store.get(f"host/{x}")) for x in range(meeting.size)), strict=True)
     by_difference = defaultdict(list)
     for host, names in zip(hosts, differences, strict=True):

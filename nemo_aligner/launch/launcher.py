@@ -103,7 +103,7 @@ def prepare_slurm() -> None:
 
 
 def _advice_for_stray_rank(is_training: bool) -> str | None:
-    """Return a warning if this process has the rank variables of a job that it cannot join."""
+    """Return a warning if environment variables give this process a rank in a job that it cannot join; else None."""
     if is_slurm_task() or os.environ.keys() & {"LOCAL_WORLD_SIZE", "GROUP_RANK"}:
         return None
     if "NODE_RANK" in os.environ:
@@ -129,7 +129,7 @@ def _advice_for_stray_rank(is_training: bool) -> str | None:
 
 
 def check_unused_nodes(is_training: bool) -> None:
-    """Warn if a SLURM job has further nodes on which nothing has been started.
+    """Warn if the SLURM job has several nodes, but the command was started on only this one.
 
     Raises:
         ConfigError: in place of the warning, for training in a batch job that has asked for tasks.

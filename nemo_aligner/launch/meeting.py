@@ -35,7 +35,7 @@ class Meeting:
 
     Attributes:
         token: a random name that all of them know. It differs in each restart of the job.
-        store: a `torch.distributed.Store` for this start alone.
+        store: a `torch.distributed.Store` for this launch of the job alone.
         group: a Gloo process group of all of them.
         timeout: how long `wait` waits for a slow process.
     """
@@ -73,7 +73,9 @@ _has_tried = False
 
 
 def meet_hosts(timeout_minutes: float, num_nodes: int = 1) -> Meeting | None:
-    """Connect the job's processes on the first call, and return their `Meeting`; None at once for a job on one host.
+    """Connect the processes of a multi-node job, and return the connection, which has a shared store and a barrier.
+
+    Later calls return the same connection. For a job on one host, return None at once.
 
     Args:
         timeout_minutes: how long to wait for a process that starts late.
@@ -90,14 +92,21 @@ def meet_hosts(timeout_minutes: float, num_nodes: int = 1) -> Meeting | None:
 
 
 def leave_meeting() -> None:
-    """Meet the other processes briefly, if this one is about to exit before the meeting, so that they end too."""
+    """Connect briefly to the other processes of a multi-node job before this process exits, so that they end too.
+
+    Does nothing if this process has already tried to connect.
+    """
     if not _has_tried:
         with contextlib.suppress(ConfigError):
             meet_hosts(_LEAVING_MINUTES)
 
 
 def _place(num_nodes: int) -> tuple[int, int, int] | None:
-    """Return this process's rank, the meeting's size, and the processes per node; None if the process takes no part."""
+    """Return this process's rank, the number of processes that connect across hosts, and their number per node.
+
+    Return None for a job on one host. Without a launcher, only each node's first process takes part, and the others get
+    None too.
+    """
     if (layout := started_layout()) is not None:
         rank = int(os.environ["SLURM_PROCID" if is_slurm_task() else "RANK"])
         return (rank, layout[0] * layout[1], layout[1]) if layout[0] > 1 else None
@@ -147,7 +156,7 @@ def _main_address() -> tuple[str, int]:
 
 
 def _gather(store: Any, size: int) -> str:
-    """Publish a new token, wait until the other processes have registered with it, and return it.
+    """Publish a new random ID for this launch of the job in `store`, and return it once all ranks have registered.
 
     torchrun keeps its store when it restarts a job, and its count of restarts can differ between hosts.
     """
@@ -158,11 +167,14 @@ def _gather(store: Any, size: int) -> str:
 
 
 def _register(store: Any, rank: int) -> str:
-    """Return the token of this start, once all processes have registered with it. Raises RuntimeError on a timeout."""
+    """Register `rank` in `store` under the random ID that rank 0 has published for this launch of the job.
+
+    Return the ID once all ranks have registered. Raises RuntimeError on a timeout.
+    """
     deadline, own = time.monotonic() + store.timeout.total_seconds(), set()
     while time.monotonic() < deadline:
         token = store.get(_TOKEN).decode()
-        if token not in own and store.add(f"{token}/registered/{rank}", 1) == 1:  # or an earlier start has used it
+        if token not in own and store.add(f"{token}/registered/{rank}", 1) == 1:  # or an earlier launch has used it
             own.add(token)
         if token in own and store.check([f"{token}/complete"]):
             return str(token)

@@ -22,7 +22,7 @@ def show_warnings() -> None:
 
 
 def show_only_notes() -> None:
-    """Limit the terminal's log output to this library's notes, warnings and errors, on the first rank.
+    """Limit the terminal's log output to this library's status messages, warnings and errors, on the first rank.
 
     The logs of NeMo and Lightning are still written to the files of a run's log folder. Other ranks show only the
     messages of `warn_from_any_rank`.
