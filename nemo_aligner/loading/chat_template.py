@@ -69,7 +69,9 @@ def starting_tokenizer(path: Path, options: ModelOptions) -> Any:
 
 
 def read_template(given: str) -> Template:
-    """Return the chat template in a Jinja file, in a JSON file such as tokenizer_config.json, or of a model.
+    """Return the chat template in `given`: a Jinja file, a JSON file such as tokenizer_config.json, or a model.
+
+    A prompt that `--with-prompt` has put before the template is removed, with a warning.
 
     Raises:
         ConfigError: with a one-line message, if `given` has no template.
@@ -120,7 +122,7 @@ def _set_template_(tokenizer: Any, given: str) -> None:
 
 
 def warn_of_new_end(archive: Path, token: int | None) -> None:
-    """Warn if the model in `archive` does not stop at `token`, the new template's end-of-turn token.
+    """Warn if `token`, the end-of-turn token of a new chat template, is not an EOS token of the model in `archive`.
 
     This is for a model that is already converted, and whose embeddings therefore stay as they are.
     """
@@ -133,7 +135,9 @@ def warn_of_new_end(archive: Path, token: int | None) -> None:
 
 
 def write_with_template(source: Path, target: Path, given: str) -> None:
-    """Copy the archive `source` to `target` with the chat template `given`, whose end-of-turn token becomes an EOS.
+    """Copy the `.nemo` archive `source` to `target`, with the chat template of the file or model `given`.
+
+    The template's end-of-turn token becomes an EOS token of the copy.
 
     `target` is replaced once the copy is complete, and may be `source`.
 

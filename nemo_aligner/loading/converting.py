@@ -57,7 +57,7 @@ def convert_apart(source: Path, archive: Path, precision: str | None, changes: C
 
 
 def _problem_of(done: subprocess.CompletedProcess, source: Path) -> str:
-    """Return the exception that `convert_here` has reported, or else how its process ended."""
+    """Return the error message for a failed conversion subprocess: the error that it printed, or else how it ended."""
     for line in done.stdout.splitlines():
         if line.startswith(_PROBLEM):
             return json.loads(line.removeprefix(_PROBLEM))

@@ -47,7 +47,9 @@ def convert_cached(source: Path, archive: Path, precision: str | None, changes: 
 
 
 def cache_entry(source: Path, precision: str | None, changes: Changes = NO_CHANGES) -> Path | None:
-    """Return the cache's folder with the converted model, converting it first if the entry is missing or damaged.
+    """Return the folder in the model cache that holds `source` converted to a `.nemo` archive.
+
+    If that entry is missing or damaged, the model is converted first, and the least recently used entries are evicted.
 
     Returns:
         None if the cache is full or read-only.
@@ -115,7 +117,10 @@ def _key(files: list[Path], precision: str | None, changes: Changes) -> str:
 
 
 def _evict(cache: Path) -> None:
-    """Delete all cache entries but the `MAX_MODELS` most recently used, and conversions that may still be running."""
+    """Delete the least recently used entries of the model cache, so that at most `MAX_MODELS` complete ones remain.
+
+    An incomplete entry is deleted only after a day, as its conversion may still be running.
+    """
     with contextlib.suppress(FileNotFoundError):  # another process is evicting, too
         used_at = {entry: entry.stat().st_mtime for entry in cache.iterdir()}
         complete = sorted((entry for entry in used_at if (entry / _WARNINGS).exists()), key=used_at.__getitem__)

@@ -14,7 +14,10 @@ from nemo_aligner.terminal import INDENT
 
 
 def check_options(models: Sequence[str | Path], options: ModelOptions) -> None:
-    """Raise ConfigError for an option that names nothing, or that applies to none of these local models."""
+    """Raise ConfigError if a model-loading option is invalid, or applies to none of the locally loaded `models`.
+
+    The options are `--chat-template`, `--base-model` and `--expert-lora-layout`.
+    """
     if options.chat_template is not None:
         if not models:
             raise ConfigError("--chat-template applies only to a model that is loaded here; a server has its own")
@@ -30,7 +33,9 @@ def check_options(models: Sequence[str | Path], options: ModelOptions) -> None:
 
 
 def origin_in_words(model: str | Path, options: ModelOptions, path: Path | None = None) -> Iterator[str]:
-    """Yield message lines on how the loaded model differs from its files: merged, dequantized, or another template.
+    """Yield lines for the user that say how loading changes a model.
+
+    The changes are merging an adapter into its base model, dequantizing, and replacing the chat template.
 
     Args:
         path: the local path of the model's files, if it is known.

@@ -27,10 +27,11 @@ from nemo_aligner.models.restore import load_checkpoint_model_config
 
 
 def config_and_tokenizer(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Path:
-    """Return the path that holds a model's config and tokenizer, without downloading weights.
+    """Return the path of the folder or file that holds a model's config and tokenizer, without downloading weights.
 
-    A run or a checkpoint has them in the model that it started from, and an adapter in its base model. For a tokenizer
-    that follows an adapter and the options, see `tokenizer_path`.
+    For a checkpoint, this is the model that its run started from. A run's folder stands for its best or last checkpoint
+    or archive. For an adapter, it is the base model; `tokenizer_path` also takes an adapter's tokenizer and a replaced
+    chat template into account.
     """
     path = local_model(model, needs_weights=False)
     if (base := base_of(path, options.base_model, needs_weights=False)) is not None:
@@ -44,7 +45,9 @@ def config_and_tokenizer(model: str | Path, options: ModelOptions = NO_OPTIONS) 
 
 
 def tokenizer_path(model: str | Path, options: ModelOptions = NO_OPTIONS) -> Path:
-    """Return the path from which `load_tokenizer` loads the tokenizer and EOS tokens of the model after conversion.
+    """Return a path for `load_tokenizer` with the tokenizer and EOS tokens that the model will have once converted.
+
+    For an adapter, or if `options` replace the chat template, they are written to a temporary folder.
 
     Raises:
         ConfigError: if the options do not fit the model.

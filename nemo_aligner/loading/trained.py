@@ -20,7 +20,7 @@ from nemo_aligner.words import step_name
 
 
 def model_of_run(run: Path, quiet: bool = False) -> Path:
-    """Return a run's best checkpoint in validation or, if it kept none, its last checkpoint or archive.
+    """Return the path of a run's best checkpoint in validation or, without one, of its last checkpoint or archive.
 
     The choice is shown on the terminal, or only logged if `quiet`.
 
@@ -42,7 +42,7 @@ def model_of_run(run: Path, quiet: bool = False) -> Path:
 
 
 def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
-    """Write the model of a checkpoint as an archive, with its adapters merged into it.
+    """Write a checkpoint's model as a `.nemo` archive. Any LoRA adapters are merged into the base model's weights.
 
     Raises:
         ConfigError: with a one-line message, if the checkpoint is damaged or the model that its run began with is gone.
@@ -70,14 +70,17 @@ def base_and_adapters(checkpoint: Path) -> Iterator[tuple[Path, Path | None]]:
 
 
 def _unmerged(checkpoint: Path, archive: Path) -> tuple[Path, bool]:
-    """Write a checkpoint's weights as an archive. Return its base model's path, and whether it holds adapters."""
+    """Write a checkpoint's weights to the `.nemo` file `archive`, without merging adapters into the base model.
+
+    Return the path of the model that the run began with, and whether `archive` holds only adapters.
+    """
     began_with = beginning_of(checkpoint)
     write_archive(checkpoint, archive, like=began_with)
     return began_with, holds_adapters(archive)
 
 
 def beginning_of(checkpoint: Path) -> Path:
-    """Return the path of the archive that a checkpoint's run began with.
+    """Return the path of the `.nemo` archive of the pretrained model that a checkpoint's run began with.
 
     If the run has been moved since, the archive is looked for in the `_pretrained` folder next to the run's folder.
     """
