@@ -41,7 +41,9 @@ def serve(
     max_queue_delay_microseconds: int,
     preferred_batch_sizes: Sequence[int] = (),
 ) -> None:
-    """Answer requests at `http://<address>:<port>` until SIGINT or SIGTERM. Call it in the main thread.
+    """Serve the function `answer` at `http://<address>:<port>` with the KServe v2 protocol, until SIGINT or SIGTERM.
+
+    Requests that arrive together are answered as one batch. Call it in the main thread.
 
     Args:
         answer: takes the inputs of all merged requests, returns outputs or an exception for each of them, in order. A
@@ -156,7 +158,7 @@ class _Requests:
         self._answering = []
 
     def close(self) -> None:
-        """Refuse the requests that wait, and all later ones."""
+        """Answer all unanswered requests with HTTP 503, and reject all later requests."""
         self._is_closed = True
         left = self._answering
         while not self._queue.empty():
