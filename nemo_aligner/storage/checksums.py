@@ -38,7 +38,10 @@ _known: dict[tuple[Path, Version], str] = {}
 
 
 def version_of(file: Path) -> Version:
-    """Return a file's current `Version`, from its status. Raises OSError if the file does not exist."""
+    """Return a file's device, inode, size, mtime and ctime, which together identify a version of its content.
+
+    Raises OSError if the file does not exist.
+    """
     status = file.stat()
     return Version(status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
@@ -72,7 +75,7 @@ def hashing(files: Sequence[Path]) -> Iterator[Callable[[], list[str]]]:
 
 
 def _key(file: Path) -> tuple[Path, Version]:
-    """Return the key under which a file's checksum is cached: its absolute path and its version.
+    """Return the key under which a file's checksum is cached: its absolute path and its status (inode, size, times).
 
     The path is included because some network file systems report the same inode for all files.
     """
@@ -96,9 +99,9 @@ def _checksum(file: Path, is_cancelled: threading.Event) -> str:
 
 
 def _seconds_until_writes_show(version: Version) -> float:
-    """Return how many seconds remain until another write to the file would change its version.
+    """Return how many seconds remain until another write to a file would change the timestamps in its `version`.
 
-    A second write within the same tick of the file system's clock would leave the version as it is.
+    A second write within the same tick of the file system's clock would leave the timestamps as they are.
     """
     tick = _FINE_TICK_S if version.changed_ns % 10**9 else _COARSE_TICK_S
     return min(tick, max(0.0, version.changed_ns / 1e9 + tick - time.time()))

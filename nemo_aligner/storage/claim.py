@@ -51,7 +51,7 @@ def failing(advice: str, legacy_exit_codes: bool = False) -> Iterator[None]:
 
 
 def report_displaced(outputs: Outputs) -> None:
-    """Raise OutputDisplaced if an output is not where the user asked for it."""
+    """Raise OutputDisplaced if an output was written under another name, because its requested path was taken."""
     moves = [f"{path} is left as it is, and the result is in {place}" for path, place in outputs.displaced.items()]
     if moves:
         raise OutputDisplaced(f"the work is finished, but the output was changed or replaced: {'; '.join(moves)}")
@@ -87,16 +87,22 @@ class Claim:
         return self
 
     def claim_output(self, path: Path, is_resumed: bool = False) -> None:
-        """Reserve `path` as an output, on rank 0, and warn if it is taken so that the result will go next to it.
+        """Reserve `path` as an output of this command, on rank 0.
 
-        Raises ConfigError if `path` cannot be written, or if it is taken and no earlier start has claimed it.
-        `is_resumed` says that an earlier start has claimed it, although the record does not say so.
+        If an earlier invocation reserved `path` and its files have been changed or replaced since, warn that the result
+        will be written next to it. `is_resumed` says that an earlier invocation reserved `path`, although the record
+        file does not say so.
+
+        Raises ConfigError if `path` cannot be written, or if it is taken and no earlier invocation has reserved it.
         """
         if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
             log.warning(f"{path} was changed or replaced, so it is kept; the new result will be written beside it")
 
     def accept(self) -> None:
-        """Mark all checks as passed, so that the command may change files. Save the lock's holder and the claims."""
+        """Mark the command's checks as passed, so that it may change files and its folder is kept on exit.
+
+        Rank 0 also writes this process's identity into the lock file, and saves the reserved output paths.
+        """
         self.is_accepted = True
         if is_first_process():
             if self._descriptor is not None:

@@ -27,9 +27,10 @@ def is_annotated(text: str) -> bool:
 
 
 def adopt_output(output: Path, folder: Path, outputs: Outputs) -> None:
-    """Record the unchanged files of a legacy run's `--output` in `outputs` as the run's own.
+    """Record in `outputs` that a run from before 0.6.0 wrote the files at `output`, so that it may replace them.
 
-    The run recorded the output's modification time, in a file that later starts moved away.
+    Such a run stored the output's modification time in an `output.json` in its `folder`, which later launches moved to
+    `run_*/`. Nothing is recorded unless that time still matches, and files newer than `output.json` are left out.
     """
     for record in (*folder.glob("run_*/output.json"), folder / "output.json"):
         if output.exists() and read_record(record).get(str(output.absolute())) == output.stat().st_mtime_ns:
@@ -38,6 +39,6 @@ def adopt_output(output: Path, folder: Path, outputs: Outputs) -> None:
 
 
 def converted_model(model: str | Path, folder: Path) -> Path | None:
-    """Return the path of the run's converted model in `folder`, as version 0.1.0 named it; None if there is none."""
+    """Return the path of the `.nemo` file in `folder` that version 0.1.0 converted `model` to; None if absent."""
     path = folder / f"{Path(model).stem}.nemo"
     return path if path.exists() else None

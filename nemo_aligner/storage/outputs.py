@@ -53,15 +53,15 @@ class Outputs:
         self._sources: dict[str, str] = stored.get("sources", {})
 
     def claim(self, path: Path, flag: str = "--output", is_resumed: bool = False) -> bool:
-        """Reserve `path` as an output of this command, and return whether it is available.
+        """Reserve `path` as an output of this command, and return whether the output can be written there.
 
-        No file changes; `save` stores the claim.
+        No file changes; `save` stores the reservation.
 
         Args:
-            is_resumed: an earlier start has claimed it, although the record does not say so.
+            is_resumed: an earlier invocation has reserved `path`, although the record file does not say so.
 
         Returns:
-            False if the place has been taken since an earlier start claimed it. The output will go beside it.
+            False if `path` has been taken since an earlier invocation reserved it. The output will go next to it.
 
         Raises:
             ConfigError: if something else is there, or nothing can be written there.
@@ -78,11 +78,14 @@ class Outputs:
         return is_available
 
     def adopt(self, path: Path, files: Checksums | None = None) -> None:
-        """Record `files` of the output at `path` as the run's own; by default, all files that it has now."""
+        """Record that the run wrote `files` in the output at `path`, so that it may replace them later.
+
+        `files` has their checksums by name. By default, all files that the output has now are recorded.
+        """
         self._written[self._key(path)] = [checksums_in(path) if files is None else files]
 
     def has_record_of(self, path: Path) -> bool:
-        """Return whether the record has checksums of files that the run has written at `path`."""
+        """Return whether checksums are recorded for files that the run has written to the output at `path`."""
         return self._key(path) in self._written
 
     def disown(self) -> None:
@@ -97,7 +100,11 @@ class Outputs:
             write_record(self._record, content)
 
     def holds(self, path: Path, source: str) -> bool:
-        """Return whether `path` is a complete and unchanged output that was made from `source`."""
+        """Return whether `path` is a complete and unchanged output that was made from `source`.
+
+        `source` identifies the output's input, such as a model's checksum. Edits of a model card or Modelfile are
+        ignored.
+        """
         if self._sources.get(self._key(path)) != source:
             return False
         (files,) = self._written[self._key(path)]
@@ -107,7 +114,7 @@ class Outputs:
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
-        """Yield the path of each output that was published with a `source` and still has one of its files."""
+        """Yield the path of each output that has a recorded source (such as a model's checksum) and a file left."""
         assert self._record is not None
         for key in self._sources:
             for separator in re.finditer(" of ", key):  # which a name can contain, too
@@ -117,7 +124,9 @@ class Outputs:
 
     @contextlib.contextmanager
     def staging(self, path: Path) -> Iterator[Path]:
-        """Yield a temporary path with the same name as `path`, from which `publish` can rename an output into place.
+        """Yield a temporary path in a hidden folder, where an output is written before it is renamed to `path`.
+
+        The temporary path has the same name as `path`. The caller renames it with `publish`.
 
         Whatever is left at the temporary path is removed on exit.
         """
@@ -125,7 +134,7 @@ class Outputs:
         # A folder may be a mount point or a link to another file system.
         parent = path if path.is_dir() and self._is_available(path) else path.parent
         folder = parent / f".partial-{hashlib.sha256(os.fsencode(owner + path.name)).hexdigest()[:12]}"
-        shutil.rmtree(folder, ignore_errors=True)  # of a start that was killed
+        shutil.rmtree(folder, ignore_errors=True)  # of an invocation that was killed
         created = [each for each in folder.parents if not _exists(each)]
         try:
             folder.mkdir(parents=True)
@@ -137,11 +146,14 @@ class Outputs:
                     each.rmdir()
 
     def publish(self, staged: Path, path: Path, source: str | None = None, files: Checksums | None = None) -> Path:
-        """Move a staged file or folder to `path` or, if that is taken, to NAME-2, NAME-3 and so on. Return its path.
+        """Move a staged file or folder to `path`, record its checksums, and return the path where it now is.
+
+        An unchanged earlier output of the run is replaced. If anything else is at `path`, the output goes to NAME-2,
+        NAME-3 and so on.
 
         Args:
             staged: from `staging`. If nothing was written there, an earlier version of the output is removed.
-            source: identifies what it was made from; see `holds`.
+            source: identifies what the output was made from, such as a model's checksum.
             files: the checksums of `staged`, if they are known.
         """
         if not staged.exists():
@@ -169,7 +181,10 @@ class Outputs:
 
     @contextlib.contextmanager
     def writing(self, path: Path) -> Iterator[Path]:
-        """Yield a temporary path, and publish what was written there as `path` unless the context raises."""
+        """Yield a temporary path, and on exit move the output written there to `path`, unless the context raises.
+
+        If `path` holds files that the run may not replace, the output goes to NAME-2, NAME-3 and so on.
+        """
         with self.staging(path) as staged:
             yield staged
             self.publish(staged, path)
@@ -184,7 +199,10 @@ class Outputs:
             (path / name).unlink()
 
     def _spare_users_file(self, staged: Path, path: Path, usual: str, spare: str) -> None:
-        """Rename or remove a staged model card or Modelfile, if the output that it replaces has one of the user's."""
+        """Keep a staged model card or Modelfile from overwriting a user's file of that name in the output at `path`.
+
+        The staged file `usual` is renamed to `spare`, or is deleted if the user has files of both names.
+        """
         own = self._own_files(path)
         is_blocked = any(_exists(path / name) for name in {*_names_in(staged)} - own - _EDITABLE)
         if self._is_available(path, own) and not is_blocked:
@@ -209,7 +227,10 @@ class Outputs:
         return True
 
     def _is_available(self, path: Path, own: set[str] | None = None) -> bool:
-        """Return whether `path` is free, an empty folder, or our own output with only `_EDITABLE` files changed."""
+        """Return whether `path` is free, is an empty folder, or holds an unchanged output of this run.
+
+        An edited model card or Modelfile is no change. `own` names the unchanged files, if the caller knows them.
+        """
         if not _exists(path) or (path.is_dir() and all(each.name.startswith(".partial-") for each in path.iterdir())):
             return True
         own = self._own_files(path) if own is None else own
@@ -219,7 +240,10 @@ class Outputs:
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
 
     def _own_files(self, path: Path) -> set[str]:
-        """Return the names of an output's files that are as the run wrote them, also if a spare one was renamed."""
+        """Return the names of the files in the output at `path` that are unchanged since the run wrote them.
+
+        A model card or Modelfile that the run wrote under a fallback name also counts if it now has the usual name.
+        """
         versions = self._written.get(self._key(path), [])
         renamed = [
             {usual: files[spare]} for files in versions for usual, spare in _SPARE_NAMES.items() if spare in files
@@ -228,9 +252,10 @@ class Outputs:
         return {name for name, digest in present.items() if any(x.get(name) == digest for x in versions + renamed)}
 
     def _key(self, path: Path) -> str:
-        """Return the key of an output in the record: the relative paths from the record to the output and back.
+        """Return the key of the output at `path` in the JSON record of outputs.
 
-        With both paths, a project can be moved, but a copy of a run owns nothing. Without a record, the key is the
+        The key holds the relative paths from the record's folder to the output and back. With both paths, a project can
+        be moved, but a copy of a run may replace none of the original's outputs. Without a record, the key is the
         absolute path.
         """
         if self._record is None:

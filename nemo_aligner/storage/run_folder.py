@@ -1,11 +1,11 @@
 """Manages the folder of a `megatron-rs train` run, the YAML file next to it, and the run's `--output`.
 
-A start claims the folder, is checked against the run in it, and changes no file until it is accepted. Its settings
-become the run's once it has saved weights. Imports neither torch nor NeMo.
+Each launch of the run locks the folder, is checked against the run in it, and changes no file until it is accepted. Its
+settings become the run's once it has saved weights. Imports neither torch nor NeMo.
 
     .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
     .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
-    .megatron-rs/pending.json    both of these for an accepted start that has not saved weights yet
+    .megatron-rs/pending.json    both of these for an accepted launch that has not saved weights yet
     .megatron-rs/origin.json     whether the run began before 0.6.0
     .megatron-rs/outputs.json    the record of `Outputs`
 """
@@ -68,7 +68,10 @@ def earlier_settings(folder: Path) -> DictConfig | None:
 
 
 def saved_settings(folder: Path) -> Path | None:
-    """Return the settings file for `--config` that resumes the run; None if `megatron-rs train` has not written one."""
+    """Return the path of the YAML file that resumes the run in `folder` when it is passed to `--config`.
+
+    Return None if `megatron-rs train` has not written one.
+    """
     own, copy = folder / _STATE / _SETTINGS, _copy_of_settings(folder)
     if not own.exists():
         return None
@@ -134,9 +137,10 @@ class RunFolder(Claim):
         return read_record(self._state / _ORIGIN).get("before_0.6", by_files)
 
     def note_checkpoint(self, settings: Mapping[str, object] | None) -> None:
-        """Detect a run of version 0.6.0 from its newest checkpoint's `settings`, and export it with all stop strings.
+        """Record whether version 0.6.0 began the run, and if so, turn on `all_stop_strings` in `export_options`.
 
-        This keeps that run's exports as they were: only 0.6.0 wrote all stop strings without being asked to.
+        `settings` are the settings in the run's newest checkpoint. This keeps such a run's exports as they were: only
+        0.6.0 wrote all stop strings without being asked to.
         """
         if settings is not None and not self.began_before_0_6:
             self._is_of_0_6 = read_record(self._state / _ORIGIN).get("0.6", False) or is_before_0_7(settings)
@@ -144,29 +148,37 @@ class RunFolder(Claim):
             self.export_options = replace(self.export_options, all_stop_strings=True)
 
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
-        """Return the names of the `inputs` that had other values when the run's newest weights were trained."""
+        """Return the names of the `inputs` that had other values when the run's newest weights were trained.
+
+        `inputs` identify the run's code and data. A name without a recorded value counts as unchanged.
+        """
         earlier = read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
         return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
 
     def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
-        """Accept a start of the run at `step`, and record its `settings` (YAML text) and its `inputs`.
+        """Mark the checks of this launch of the run as passed, and record its `settings` (YAML text) and its `inputs`.
 
-        If the run already has weights, the settings and inputs stay pending until this start has saved newer ones.
+        `inputs` identify the code and the data, and `step` is the step that training begins at. If the run already has
+        weights, the new settings and inputs wait in pending.json until this launch has saved newer weights.
         """
         self.accept()
         if is_first_process():
             write_record(self._state / _ORIGIN, {"before_0.6": self.began_before_0_6, "0.6": self._is_of_0_6})
-            self.weights_saved(step)  # an earlier start may have been killed just after a checkpoint
+            self.weights_saved(step)  # an earlier launch may have been killed just after a checkpoint
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
             write_record(self._state / _PENDING, pending)
             self.weights_saved(step)
 
     def weights_saved(self, step: int | None = None) -> None:
-        """Store the pending settings and inputs as the run's own, if their start has trained the weights of `step`.
+        """Replace the run's saved settings and inputs with its latest launch's, once that launch has saved weights.
+
+        A launch keeps its settings and its inputs (which identify its code and data) in pending.json. They move to
+        settings.yaml, inputs.json and, unless the user has edited it, `<folder>.yaml`. Nothing happens without
+        pending.json, or if `step` is not after the step that the launch resumed from.
 
         Args:
-            step: the step of the saved weights; None at the end of a run, whose archive is always from that start.
+            step: the step of the saved weights; None at the end of a run, whose archive is always from this launch.
         """
         pending = read_record(self._state / _PENDING) if is_first_process() else {}
         if not pending or (step is not None and step <= pending["after_step"]):
@@ -185,13 +197,16 @@ class RunFolder(Claim):
         return self.output is not None and self.output.resolve() == self.archive.resolve()
 
     def is_exported(self) -> bool:
-        """Return whether `output` already holds the model in `archive`; True if the run has no `output`."""
+        """Return whether the run's `--output` already holds its final model; True if the run has no `--output`."""
         if self.output is None or self._output_is_archive:
             return True
         return self.archive.exists() and self.outputs.holds(self.output, checksums([self.archive])[0] + self._form)
 
     def export(self, write_folder: Callable[[Path], None]) -> Path | None:
-        """Publish the trained model as `output`. Returns where it has gone, or None if there was nothing to write.
+        """Write the run's final model to its `--output`, as a copy of the `.nemo` archive or as a Hugging Face folder.
+
+        Return the path that was written, which is next to `--output` if that is taken. Return None if the run has no
+        `--output`, or if it already holds this model.
 
         Args:
             write_folder: writes the model as a Hugging Face folder at a path that does not exist.
@@ -210,7 +225,10 @@ class RunFolder(Claim):
             return self.outputs.publish(staged, self.output, source + self._form, {".": source} if is_copy else None)
 
     def outdated_exports(self) -> list[Path]:
-        """Return the outputs of earlier commands, except `output`, if this command has replaced the run's archive."""
+        """Return the paths of earlier exports that are outdated because this command replaced the run's final model.
+
+        This command's `--output` is left out. The list is empty if the run's `.nemo` archive has not changed.
+        """
         if self._archive_version() == self._archive_before:
             return []
         own = {each.resolve() for each in (self.output, self.outputs.place_of(self.output))} if self.output else ()
@@ -269,9 +287,9 @@ class RunFolder(Claim):
         return f"{_HEADER}{digest}\n{settings}"
 
     def _prepared_files(self) -> set[Path]:
-        """Return the existing files that a start writes next to the folder for its checks.
+        """Return the existing paths that a launch of the run creates next to the run's folder for its initial checks.
 
-        These are the converted model and the file of empty prompts.
+        These are the folder of the converted model with its contents, and the file of empty prompts with its lock file.
         """
         kept, prompts = kept_for(self.folder), generated_prompts(self.folder)
         return {*filter(Path.exists, (kept, prompts, Path(f"{prompts}.lock"))), *kept.rglob("*")}
