@@ -48,7 +48,7 @@ class LabelSet:
 
     @classmethod
     def from_entries(cls, entries: Sequence[str]) -> "LabelSet":
-        """Build the set from names, or from entries that all have the form `0=negative`."""
+        """Build a label set from names, or from entries that all have the form VALUE=NAME, such as `0=negative`."""
         pairs = [found for entry in entries if (found := _VALUE_AND_NAME.fullmatch(entry))]
         if len(pairs) < len(entries):
             return cls(tuple(entries))
@@ -56,14 +56,16 @@ class LabelSet:
 
     @classmethod
     def from_references(cls, references: Iterable[str], are_labels: bool = False) -> "LabelSet":
-        """Find the labels among the references of distinct prompts. The set is empty unless they are short and repeat.
+        """Return the set of class labels among `references`, the reference answers of distinct prompts.
+
+        The set is empty unless the answers are short and repeat.
 
         There must be at least two prompts per label on average. If there are more than 12 labels, they must also be
         words, and nine in ten prompts must share their label with another. So Banking77's intents are labels, and
         GSM8K's numbers are not.
 
         Args:
-            are_labels: the user has said so by choosing the grader `label`. Up to 1,000 numbers then count too.
+            are_labels: the user has chosen the grader `label`. Up to 1,000 labels, even numbers, are then accepted.
         """
         spellings = Counter(reference.strip() for reference in references)
         if are_labels and all(map(_WHOLE_FLOAT.match, spellings)):
@@ -80,7 +82,7 @@ class LabelSet:
 
     @classmethod
     def from_saved(cls, saved: Mapping[str, Any] | None) -> "LabelSet | None":
-        """Build the set from the plain values that `saved` returns; return None if `saved` is None."""
+        """Build a label set from the dict that the method `saved` writes for JSON or YAML; return None for None."""
         if saved is None:
             return None
         labels = cls.from_entries(list(map(str, saved.get("labels") or ())))
@@ -90,12 +92,12 @@ class LabelSet:
         return bool(self.names)
 
     def saved(self) -> dict[str, Any]:
-        """Return the set as plain values, for JSON or YAML."""
+        """Return the label set as a dict of plain values for JSON or YAML: its labels, its column and its counts."""
         return {"labels": self.entries, "column": self.column, "counts": [*self.counts]}
 
     @property
     def entries(self) -> list[str]:
-        """The labels in the form that `from_entries` and `--labels` take."""
+        """The labels as `--labels` takes them: `0=negative` if they have values, and otherwise their names."""
         return list(map("{}={}".format, self.values, self.names)) or [*self.names]
 
     @functools.cached_property
@@ -104,19 +106,19 @@ class LabelSet:
         return 2 * sum(not _NUMBER_OR_LETTER.fullmatch(name) for name in self.names) > len(self.names)
 
     def counted(self, references: Iterable[str]) -> "LabelSet":
-        """Return a copy of the set whose `counts` say how many of these references have each label."""
+        """Return a copy of the label set whose `counts` say how many of the reference answers have each label."""
         counts = Counter(map(self.label_for, references))
         return replace(self, counts=tuple(counts[name] for name in self.names))
 
     def label_for(self, reference: str) -> str | None:
-        """Return the label that a value of the reference column stands for; None if it is not in the set."""
+        """Return the label that a reference answer stands for, such as "good" for "1"; None if there is none."""
         for key in map(label_key, (reference, only_item(reference))):
             if label := self._by_value.get(key) or self._by_key.get(key):
                 return label
         return None
 
     def name_of_value(self, value: str) -> str | None:
-        """Return the name that the set gives to a value, such as "good" for 1; None if it has no such value."""
+        """Return the name of the label that the dataset stores as `value`, such as "good" for "1"; None if none is."""
         return self._by_value.get(label_key(value))
 
     def bare_label(self, text: str) -> str | None:
@@ -124,12 +126,15 @@ class LabelSet:
         return self._by_key.get(label_key(text))
 
     def read(self, text: str) -> str | None:
-        """Return the label that a text names; None if it names none or several. See `mentions`."""
+        """Return the one label that a text mentions; None if the text mentions no label or several different ones."""
         named = self.named_in(text)
         return named[0] if len(named) == 1 else None
 
     def named_in(self, text: str) -> list[str]:
-        """Return the distinct labels that a text mentions, in order, except ordinary words, as in "no doubt"."""
+        """Return the distinct labels that a text mentions, in order.
+
+        A label that serves as an ordinary word, such as "no" in "no doubt", does not count.
+        """
         if label := self.bare_label(text):
             return [label]
         named = (label for label, span in self.mentions(text) if not _is_ordinary_word(label, text, *span))
@@ -147,7 +152,7 @@ class LabelSet:
                 yield names[found.lastindex - 1], found.span()
 
     def is_denied_in(self, text: str) -> bool:
-        """Return whether a text has one of the labels after "not"."""
+        """Return whether a text negates one of the labels, as in "not positive" or "isn't spam"."""
         pattern, _ = _mention_pattern(self.names)
         return any(_AFTER_DENIAL.match(text, found.start()) for found in pattern.finditer(text))
 
@@ -199,7 +204,7 @@ def label_key(text: str) -> str:
 
 
 def is_short(reference: str) -> bool:
-    """Return whether a reference could be a label: it is one short line, and neither a list nor an object."""
+    """Return whether a reference answer could be a class label: one short line, and neither a list nor an object."""
     return len(reference) <= LONGEST_LABEL and not re.search(r"\n|^\s*[\[{]\s*[\"'\d]", reference.strip())
 
 
@@ -223,7 +228,10 @@ def value_text(value: object) -> str | None:
 
 
 def words_pattern(label: str) -> str:
-    """Return a regular expression for a label, with a space, a hyphen, an underscore or an article between words."""
+    """Return a regular expression that matches a label with a space, hyphen, underscore or article between its words.
+
+    For an integer label such as "1", the expression also matches "1.0".
+    """
     if re.fullmatch(r"-?\d+", number := label_key(label)):
         return rf"{number}(?:\.0(?!\d))?"
     words = re.split(rf"(?<=\w)[ {_HYPHENS}](?=\w)", _bare(label))
@@ -231,7 +239,7 @@ def words_pattern(label: str) -> str:
 
 
 def _is_ordinary_word(label: str, text: str, start: int, end: int) -> bool:
-    """Return whether a short label at this place is a part of a sentence, as in "a dog", "no doubt" or "it is"."""
+    """Return whether the label at `text[start:end]` is an ordinary word there, as in "a dog", "no doubt" or "it is"."""
     word = text[start:end]
     is_other_case = len(word) == 2 and label.isupper() and word != label
     is_common = word in ("a", "no", "I") or (word == "A" and start == 0)
@@ -245,7 +253,10 @@ def _bare(text: str) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _mention_pattern(names: tuple[str, ...]) -> tuple[Any, list[str]]:
-    """Return a pattern with a group for each label, and the labels in the order of these groups."""
+    """Return a regular expression that finds the labels `names` in a text, and the labels sorted longest first.
+
+    The expression has one group for each label, in that order.
+    """
     longest_first = sorted(names, key=len, reverse=True)
     labels = "|".join(f"({words_pattern(name)})" for name in longest_first) or "(?!)"
     pattern = rf"(?<!{_LETTER}[{_HYPHENS}]?)(?:{labels})(?!_?{_LETTER})"

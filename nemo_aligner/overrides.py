@@ -8,7 +8,7 @@ _OWN: set[Callable] = set()
 
 
 def overridable(method: _Method) -> _Method:
-    """Register a method as this library's own, so that `is_overridden` can detect a replacement.
+    """Register a method as this library's original implementation, so that `is_overridden` can detect a replacement.
 
     It must be the outermost decorator of each method that is passed to `is_overridden`.
     """

@@ -14,7 +14,7 @@ def is_bf16(precision: object) -> bool:
 
 
 def is_only_dequantized(cfg: Mapping) -> bool:
-    """Return whether an archive's config is that of a quantized model without training or a merged adapter.
+    """Return whether an archive's config describes a dequantized model with neither training nor a merged adapter.
 
     Its weights have no small updates to keep, so they are always rounded to nearest, as transformers does.
     """
@@ -23,7 +23,9 @@ def is_only_dequantized(cfg: Mapping) -> bool:
 
 
 def chosen_rounding(given: Rounding | None = None, *, has_updates: bool = True, cfg: Mapping | None = None) -> Rounding:
-    """Return how weights are rounded to bf16: as `given`, or else stochastically if they may have small updates.
+    """Return the mode for rounding weights to bf16: `given`, or else "stochastic" if `has_updates`, or else "nearest".
+
+    `has_updates` says that the weights may hold small updates from training, which rounding to nearest would lose.
 
     Args:
         cfg: the config of the archive with the weights. If they are only dequantized, the result is always "nearest".

@@ -8,7 +8,10 @@ _NO_REFERENCES = {"prompt", "question", "text", "messages", "reward_model"}
 
 
 def candidate_columns(read: Collection[str]) -> list[str]:
-    """Return the columns that a reward reads and that may hold reference answers; none if it reads `answer`."""
+    """Return the columns that may hold reference answers, among the dataset columns that a reward function reads.
+
+    The list is empty if `read` includes `answer`, which is then the reference column.
+    """
     return [] if "answer" in read else sorted({*read} - _NO_REFERENCES)
 
 
@@ -23,5 +26,8 @@ def reference_column(record: Mapping[str, object], columns: Collection[str]) -> 
 
 
 def reference_text(record: Mapping[str, object], columns: Collection[str]) -> str | None:
-    """Return a record's reference answer as text; None if it has none. `columns` are the candidate columns."""
+    """Return a dataset record's reference answer as text; None if the record has none.
+
+    If the record has exactly one of `columns`, the answer is in that column. Otherwise it is in `answer` or `label`.
+    """
     return value_text(record.get(reference_column(record, columns) or ""))

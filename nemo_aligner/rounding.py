@@ -110,7 +110,7 @@ def _checksum(values: torch.Tensor) -> int:
 
 
 def _hashes(first: int, like: torch.Tensor) -> torch.Tensor:
-    """Return the hashes of `first`, `first + 1` and so on: uniform int32, with the length and device of `like`."""
+    """Return uniform int32 hashes of the integers from `first` on, as a tensor with the length and device of `like`."""
     hashes = torch.arange(len(like), dtype=torch.int32, device=like.device).add_((first + 2**31) % 2**32 - 2**31)
     for multiplier in _MULTIPLIERS:
         hashes.mul_(multiplier)

@@ -55,7 +55,7 @@ def read_record(path: Path, newest: int = 1) -> dict[str, Any]:
 
 
 def check_format(number: object, newest: int, path: Path) -> None:
-    """Raise ConfigError if the file's format is not one of those up to `newest`."""
+    """Raise ConfigError unless `number`, the format version of the file at `path`, is an integer up to `newest`."""
     if not isinstance(number, int) or number > newest:
         raise ConfigError(
             f"{path} has {FORMAT_KEY} {number!r}, but this version reads formats up to {newest}; use the version of "

@@ -16,7 +16,9 @@ def duration_in_words(seconds: float) -> str:
 
 
 def step_name(step: int, num_sft_steps: int, last_step: int | None = None) -> str:
-    """Return a step's name as the flags count it: "step 2" or "SFT step 2"; with `last_step`, "step 2/8" or "SFT 2/4".
+    """Return a training step's name for messages, with SFT warm-up steps and later steps each counted from 1.
+
+    Examples are "SFT step 2" and "step 2" or, with `last_step`, "SFT 2/4" and "step 2/8".
 
     Args:
         step, last_step: as the logs count them, with the steps of the SFT warm-up.
