@@ -126,7 +126,10 @@ def saved_schema(data: Mapping[str, Any] | None) -> str:
 
 
 def saved_labels(data: Mapping[str, Any] | None) -> LabelSet | None:
-    """Return the label set in the section `model.data`: `label_set` if it is saved, or else `labels`, or None."""
+    """Return the classification labels in the settings section `model.data`, or None if it has none.
+
+    The key `label_set`, which `megatron-rs train` writes, takes precedence over the user's key `labels`.
+    """
     if (saved := value_at(data, "label_set")) is not None:
         return LabelSet.from_saved(unprotected(saved))
     given = given_labels(unprotected(value_at(data, "labels")))

@@ -15,7 +15,10 @@ Splits = dict[tuple[str, str], list[str]]  # (config, split) -> paths in the rep
 
 
 def converted_splits(files: Collection[str]) -> Splits:
-    """Return the files of each split on the Hub's Parquet branch, whose layout is <config>/<split>/0000.parquet."""
+    """Group the files of the Hub's Parquet branch, and return a dict from (config, split) to sorted paths.
+
+    Paths that are not of the form <config>/<split>/<name>.parquet are ignored.
+    """
     splits: Splits = {}
     for file in sorted(files):
         parts = file.split("/")
@@ -25,7 +28,9 @@ def converted_splits(files: Collection[str]) -> Splits:
 
 
 def declared_splits(repository: Repository, config: str | None) -> Splits:
-    """Return the files of each split that `datasets.load_dataset` would find, without downloading any data.
+    """Return a dict from (config, split) to the files of a Hub dataset that `datasets.load_dataset` would read.
+
+    Only the dataset card is downloaded, and no data.
 
     Args:
         config: a config or a top-level folder to restrict the result to. Any other value selects the default config,

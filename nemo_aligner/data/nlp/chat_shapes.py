@@ -17,9 +17,11 @@ class ChatShapes:
         self._seen: set[tuple] = set()
 
     def add(self, row: int, record: dict, has_reasoning: bool = False) -> None:
-        """Add `row` to `rows` if its record is a chat that is among the first thousand or has a new structure.
+        """Add the row number `row` to `self.rows`, the rows to test the chat template on, if the row needs a test.
 
-        `record` comes from `with_prompt`. `has_reasoning` says whether the row's answer has reasoning.
+        A chat needs one if it is among the first thousand chats, or if its structure (roles, tool calls, template
+        variables) is new. `record` comes from `with_prompt`. `has_reasoning` says whether the row's answer has
+        reasoning.
         """
         if "messages" not in record:
             return

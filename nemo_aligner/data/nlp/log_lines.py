@@ -17,10 +17,10 @@ class _FirstLines(NamedTuple):
 
 
 def with_whole_record(line: dict[str, Any], file: RecordFile, row: int) -> dict[str, Any]:
-    """Return a rollout log's line with all of its prompt's columns under `record`.
+    """Return a line of a rollout log, with all dataset columns of the line's prompt filled in under `record`.
 
-    `line` is row number `row` of `file`. The missing columns come from the line of the prompt's first response. A line
-    that is not from a rollout log is returned unchanged.
+    `line` is row number `row` of `file`. The log stores all columns only with a prompt's first response, so the missing
+    ones are copied from that response's line. A line that is not from a rollout log is returned unchanged.
     """
     if (key := _prompt_of(line)) is None or not line.get("number"):
         return line

@@ -35,7 +35,10 @@ def with_preferred_completion(row: Row) -> Row:
 
 
 def check_preferred_answer(row: Mapping[str, Any], response: object) -> None:
-    """Raise ValueError if `response` is the row's preferred answer, and is empty or has an empty message."""
+    """Raise ValueError if `response` is the `preferred_output` of an OpenAI preference pair and lacks an answer.
+
+    It lacks one if it is an empty list, or has a message with neither content nor tool calls.
+    """
     if not is_preference_pair(row) or response != row[PREFERRED]:
         return
     if response == []:
@@ -51,20 +54,20 @@ def _has_answer(message: Mapping[str, Any]) -> bool:
 
 
 def item_of(record: Mapping[str, Any]) -> Row:
-    """Return the row from which a prompt's record was read, which OpenAI's graders call `item`.
+    """Reconstruct the dataset row from which a prompt's record was read. OpenAI's graders call this row `item`.
 
     The result is exact if the row is in one of OpenAI's chat formats, or under `item`. Other rows keep the columns that
-    reading has added.
+    the data loader has added.
     """
     is_rendered = "messages" in record
     return _restored({key: value for key, value in record.items() if key != "text" or not is_rendered})
 
 
 def remembering(record: Row, row: Mapping[str, Any], mapped: Mapping[str, Any]) -> Row:
-    """Return `record` with its differences from the file's `row` stored under `AS_WRITTEN`.
+    """Return a prompt's `record` with an added key `AS_WRITTEN`, which says how it differs from the file's `row`.
 
-    `item_of` restores the row from these differences. Nothing is stored if reading has changed nothing, or if the row
-    is in none of OpenAI's formats.
+    `item_of` restores the row from these differences. Nothing is stored if the record equals the row, or if the row is
+    in none of OpenAI's formats.
 
     Args:
         mapped: the columns that `--columns` has named. A grader can use them in addition to the row's own.

@@ -13,7 +13,9 @@ TASK_INDEX = "_task_index"  # tells apart equal prompts for which an environment
 
 
 def originals_of(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the columns that reading has renamed or replaced in a record, by their names in the file.
+    """Return the original values of the columns that were renamed or replaced when a dataset row became `record`.
+
+    The keys are the columns' names in the file.
 
     Nulls are left out, because a table has nulls for the keys that only other rows have.
     """
@@ -23,7 +25,7 @@ def originals_of(record: Mapping[str, Any]) -> dict[str, Any]:
 def keeping_originals(
     before: Mapping[str, Any], after: Mapping[str, Any], replaced: Collection[str] = ()
 ) -> dict[str, Any]:
-    """Return the record `after`, with the columns that it has lost since `before` saved under `ORIGINAL`.
+    """Return the converted row `after`, with the columns lost from the earlier row `before` saved under `ORIGINAL`.
 
     A column is lost if `after` lacks it, or if it is named in `replaced` and its value has changed.
     """
@@ -37,10 +39,11 @@ def keeping_originals(
 
 
 def user_columns(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the columns that rewards and environments can name: the record's own, and the file's original ones.
+    """Return the columns that reward functions and environments can take as arguments, with their values.
 
-    If a name occurs in both, the record's value wins. The exceptions are `tools` and a chat's `text`, where the record
-    holds the model's input.
+    These are the record's columns, and the file's columns that were renamed or replaced during loading. If a name
+    occurs in both, the record's value wins. For `tools` and a chat's `text`, the file's value wins, because the record
+    holds the model's input there.
     """
     originals = originals_of(record)
     originals.pop("messages", None)  # its presence says that the prompt is a chat

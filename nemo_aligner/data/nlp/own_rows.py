@@ -12,9 +12,9 @@ EXAMPLE_MARKS = ("reward", "chosen_reward", "rejected_reward", "step")
 
 
 def record_of_line(row: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the prompt's record from a line of a rollouts file or of a run's log; None for any other row.
+    """Return the prompt's record (its dataset columns) from a line of a rollouts file or rollout log, or else None.
 
-    The line's `prompt` is the text that the model read, and becomes `text` if the record has no prompt.
+    If the record has neither `text` nor `messages`, the line's `prompt`, which the model read, is added as `text`.
     """
     record = row.get("record")
     if record is None and row.get("step") is not None and row.get("prompt_index") is not None:

@@ -13,7 +13,7 @@ from nemo_aligner.errors import one_line
 
 
 def reference_calls(record: Mapping[str, Any]) -> list[Call]:
-    """Return the calls in a prompt record's `answer`. The list is empty if no tool should be called.
+    """Return the reference tool calls in a prompt record's `answer`, or an empty list if no tool should be called.
 
     The answer is a list of calls as OpenAI or xLAM writes it, a single call, or an assistant's message; as objects or
     as JSON text. It may also be the text of the message with which the row's chat ends.
@@ -48,7 +48,10 @@ def _calls_in(value: object, tools: Parameters) -> list[Call]:
 
 
 def _calls_in_object(value: object, tools: Parameters) -> list[Call]:
-    """Return the calls of an assistant's message, or the value itself as a call."""
+    """Return the tool calls in `value` if it is an assistant message; otherwise, parse `value` as a single call.
+
+    Raises ValueError if a call is malformed or in an unsupported notation.
+    """
     if not isinstance(value, dict) or not ("tool_calls" in value or value.get("role") == "assistant"):
         return [as_call(value)]
     if own := parsed(value.get("tool_calls")) or value.get("function_call"):
@@ -60,6 +63,9 @@ def _calls_in_object(value: object, tools: Parameters) -> list[Call]:
 
 
 def _message_with_text(text: object, record: Mapping[str, Any]) -> dict | None:
-    """Return the assistant's message of the original row from which this answer text was taken, with its calls."""
+    """Find a chat in the record's original row that ends with an assistant message whose content is `text`.
+
+    Returns that whole message, including any tool calls, or None.
+    """
     chats = (as_chat(value) for value in item_of(record).values() if is_valid_chat(value))
     return next((chat[-1] for chat in chats if chat[-1]["role"] == "assistant" and chat[-1]["content"] == text), None)

@@ -42,13 +42,15 @@ class ResponseSource:
     text: str
 
     def reference(self, fields: dict, reading: Reading, has_copies: bool) -> tuple[object, str]:
-        """Return the first reference answer that is not the response itself, and its column; else `MISSING` and "".
+        """Return the row's first reference answer other than the graded response, and the name of its column.
+
+        Returns `MISSING` and "" if the row has no such reference.
 
         A column that can hold responses, such as `output`, may hold a copy of this response. If its value equals the
         response, it counts as a reference only if the row has no other.
 
         Args:
-            reading: what `read_mapped` made of `fields`.
+            reading: the result of `read_mapped` for `fields`, the row's columns.
             has_copies: if true, such a possible copy never counts as a reference.
         """
         first = reading.answer, reading.answer_column
@@ -60,7 +62,7 @@ class ResponseSource:
         return (certain or ([] if has_copies else others) or [(MISSING, "")])[0]
 
     def is_repeated(self, reading: Reading) -> bool:
-        """Return whether the row's first reference answer is in another column and may be a copy of the response."""
+        """Return whether the row's first reference answer may be a copy of the graded response in another column."""
         is_other = reading.answer is not MISSING and not self._is_own(reading.answer_column)
         return is_other and self._may_be_copy(reading.answer, reading.answer_column)
 

@@ -19,9 +19,10 @@ _BOOLEANS = {"true": True, "false": False}
 
 
 def unwrap(value: Any) -> tuple[object, dict[str, Any]]:
-    """Extract the response from an API reply or a message, and return it with the columns that came with it.
+    """Extract the response from an API reply or a message, and return it with a dict of the reply's metadata.
 
-    The response is a text, messages or None. The columns hold its finish reason and its reasoning, if there are any.
+    The response is a text, messages or None. The dict holds the finish reason and the reasoning, if there are any,
+    under their column names. Raises ValueError for a reply with several choices.
     """
     if isinstance(value, str) and (_PARTS_AS_TEXT.match(value) or _REPLY_AS_TEXT.match(value)):
         value = literal(value) or value

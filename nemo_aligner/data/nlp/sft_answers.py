@@ -25,7 +25,7 @@ _USE_ROLLOUTS = "train on it with --rollouts"
 
 
 def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | None:
-    """Return the assistant message with the tool calls that SFT learns from a row; None if it learns a text.
+    """Return a row's SFT target as an assistant message with tool calls; None if the target is not a tool call.
 
     The message is blank if the row has tools and only an empty list of calls, since there is no reply to learn.
 
@@ -126,7 +126,7 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
 
 
 def as_one_response(column: str, form: RecordForm) -> str:
-    """Return advice, for a message, on the `--columns` mapping that makes all of `column` one JSON response."""
+    """Return advice for an error or warning: the `--columns` mapping that makes all of `column` one JSON response."""
     name = dict(form.columns).get(column, column)
     return f"to use all of it as JSON, pass --columns '{{response: \"{{{name}}}\"}}'"
 
@@ -138,7 +138,11 @@ def _ambiguous(value: object, column: str, form: RecordForm, problem: str, advic
 
 
 def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
-    """Return `value` as the target text if possible, and the columns that came with it if it is an API reply."""
+    """Convert a column's `value` to the SFT target text, and return the text with a dict of metadata.
+
+    The dict has the finish reason and reasoning of an API reply, and is otherwise empty. A value that holds no text,
+    such as None, is returned as it is. Raises ValueError for an ambiguous list or object.
+    """
     if form.accepted_answers and isinstance(value, str) and column.lower() not in (*RESPONSES, ""):
         value = listed if may_be_samples(listed := literal(value) if value.startswith("[") else None) else value  # CSV
     if not is_data(value):

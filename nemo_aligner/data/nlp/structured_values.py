@@ -48,9 +48,9 @@ def is_messages(value: object) -> bool:
 
 
 def may_be_message(value: object) -> bool:
-    """Return whether a structured value could also be a message: it has a text under `content`, but no role.
+    """Return whether `value` is an object that could be either structured data or a chat message.
 
-    Such a value also has keys that a message does not have.
+    Such an object has a text under `content`, but it has no role, and has keys that a message does not have.
     """
     return isinstance(value, Mapping) and isinstance(value.get("content"), str) and is_data(value)
 

@@ -38,7 +38,9 @@ def checked_defaults(value: object) -> str:
 
 
 def with_defaults(own: object, defaults: str) -> dict:
-    """Return a row's own `chat_template_kwargs` merged over `defaults`, the JSON text from `checked_defaults`.
+    """Merge a row's `chat_template_kwargs` (`own`) over the JSON text `defaults`, and return the resulting dict.
+
+    The row's values win. `defaults` comes from `checked_defaults`.
 
     Raises:
         ValueError: if the column holds something other than an object.

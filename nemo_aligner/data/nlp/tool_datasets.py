@@ -59,7 +59,7 @@ def with_standard_prompt(fields: dict) -> dict:
 
 
 def without_hermes_markup(messages: list[dict], tools: list[dict]) -> tuple[list[dict], list[dict]]:
-    """Move tools, calls and results that a chat has as tagged text into their own fields.
+    """Convert a chat's Hermes tags (`<tools>`, `<tool_call>`, `<tool_response>`) to OpenAI's structured format.
 
     Returns:
         The messages and the tools. If `tools` is empty, the tools are those that the system message lists. A call that

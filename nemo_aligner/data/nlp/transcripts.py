@@ -103,7 +103,10 @@ def _weighted(message: dict) -> dict:
 
 
 def _merged(messages: list[dict]) -> list[dict]:
-    """Join consecutive assistant messages: a model cannot start a second turn by itself."""
+    """Return `messages` with consecutive assistant messages joined, unless their `weight` differs.
+
+    A model cannot start a second turn by itself.
+    """
     merged: list[dict] = []
     for message in messages:
         last = merged[-1] if merged else {}
