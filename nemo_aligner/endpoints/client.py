@@ -120,9 +120,10 @@ class ChatClient:
             raise ValueError(f"url={self.url}: no OpenAI-compatible API there ({said}); most URLs end in /v1") from None
 
     def wrong_setting(self, error: Any, is_busy: bool) -> str | None:
-        """Return a message that names the setting to blame for the `error` of a job's first request, or None.
+        """Return a message that names the setting (URL, API key or model) to blame for a first request's `error`.
 
-        The message is one line that begins with the setting. `is_busy` says that the error looks like a busy server's.
+        Returns None if the error seems temporary. The message is one line that begins with the setting. `is_busy` says
+        that the error looks like a busy server's. After a 404 or 405, the server is asked for its list of models.
         """
         if isinstance(error, openai.APIConnectionError):
             is_connected = type(error.__cause__).__name__.startswith(("Read", "Write", "Remote"))

@@ -85,11 +85,12 @@ class RequestForm:
         self.is_settled = self._has_answered = False
 
     def request(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> tuple[ChatPrompt, dict[str, Any]]:
-        """Return the prompt and the fields to send for one request.
+        """Return the prompt and the request fields to send, adapted to what the server is known to accept.
 
-        `fields` override the job's fields, except those that the server is known to reject. If the server rejects the
-        system role, the system message is merged into the next message. `fields["max_tokens"]` replaces the job's
-        length limit, under the name that the server accepts. If it is None, no limit is sent.
+        `fields` override the fields that all requests share, except that fields known to be rejected are left out. If
+        the server rejects the system role, the system message is merged into the next message. `fields["max_tokens"]`
+        replaces the shared length limit, under the name that the server accepts. If that value is None, no limit is
+        sent.
         """
         if not isinstance(prompt, str) and SYSTEM in _features(prompt, fields) and not self._accepts.get(SYSTEM, True):
             system, first, *others = prompt
@@ -110,11 +111,11 @@ class RequestForm:
         self._has_answered = True
 
     async def probe(self, send: Try, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
-        """Send a short prompt with the job's options, and drop or rename rejected options where that is allowed.
+        """Test the shared request options with a short prompt, and drop or rename rejected options where allowed.
 
         Args:
-            prompt, fields: one of the job's requests. Its seed and system role are tried too, if they are new.
-                The request itself is sent only if the server rejects an extra option with the short prompt.
+            prompt, fields: a real request. Its seed and system role are tested too, unless they have been before.
+                The request itself is sent only if the server rejects a provider-specific option with the short prompt.
 
         Returns:
             The error with which the server rejects even the plainest request, or None.
@@ -148,7 +149,7 @@ class RequestForm:
     async def _try_template_kwargs(self, attempt: Try, suits_job: _SuitsJob, kwargs: object) -> None:
         """Test whether the server accepts `chat_template_kwargs`, and raise `Unsupported` if it rejects them.
 
-        They change the prompt, so they cannot be left out.
+        These template variables change the prompt, so they cannot be left out. An acceptance is remembered.
         """
         error = await attempt(self._probe, {**self._fields, TEMPLATE_KWARGS: kwargs})
         if error is None or await suits_job(self._fields):
@@ -161,10 +162,11 @@ class RequestForm:
         return [_PROBE] if self._is_chat else "1, 2,"
 
     async def _settle(self, attempt: Try, suits_job: _SuitsJob) -> Exception | None:
-        """Find the options that the server accepts, and use only these from now on.
+        """Find out by test requests which request options the server accepts, and send only these from now on.
 
-        Returns the error if the server rejects even the plainest request, otherwise None. An outage that ends in the
-        meantime looks like a rejected option, so all options get a last try together.
+        Returns the error if the server rejects even the plainest request, otherwise None. Raises `Unsupported` if it
+        rejects a required option. An outage that ends in the meantime looks like a rejected option, so all options get
+        a last try together.
         """
         try:
             fields = await self._negotiate(attempt, suits_job)
@@ -181,7 +183,7 @@ class RequestForm:
         return None
 
     async def _negotiate(self, attempt: Try, suits_job: _SuitsJob) -> dict[str, Any] | Exception:
-        """Add the options to a probe one at a time, required ones first, and return the accepted fields.
+        """Add the request options to a test request one at a time, required ones first, and return the accepted fields.
 
         Returns the error if the server rejects even the plainest request. Raises `Unsupported` if it rejects a required
         option.
@@ -202,11 +204,11 @@ class RequestForm:
         return fields
 
     async def _limit(self, attempt: Try) -> dict[str, Any] | Exception:
-        """Return the length limit as a request field, under the name that the server accepts.
+        """Test which name of the length limit the server accepts, and return the limit as a dict with that one field.
 
-        `max_tokens` is renamed only if the server accepts no value for it, or if the limit `may_be_too_high`. Returns
-        {} if an optional limit is rejected, and the error if a request without a limit fails too. Raises `Unsupported`
-        if a rejected limit must not be left out.
+        `max_tokens` becomes `max_completion_tokens` only if the server accepts no value for it, or if the option is
+        marked `may_be_too_high`. Returns {} if an optional limit is rejected, and the error if a request without a
+        limit fails too. Raises `Unsupported` if a rejected limit must not be left out.
         """
         option, errors = self._options["max_tokens"], []
         for name in _LIMITS:
@@ -236,7 +238,7 @@ class RequestForm:
 
 
 def _features(prompt: ChatPrompt, fields: Collection[str]) -> list[str]:
-    """Return which of a seed and a system message a request has.
+    """Return a list that contains "seed" if a request has a seed, and `SYSTEM` if it begins with a system message.
 
     If the server rejects these features, they can be worked around without changing how the response is sampled.
     """

@@ -62,10 +62,10 @@ class ChatService:
         self._control: asyncio.Future[Failure | None] | None = None
 
     def check(self, example: ChatPrompt, fields: Mapping[str, Any] | None = None) -> None:
-        """Send a short control request, so that a wrong setting is found at once. A busy server passes.
+        """Send a short test request to the server, so that a wrong setting is found at once. A busy server is no error.
 
         Args:
-            example, fields: a prompt of the job and its tools; see `RequestForm.probe`.
+            example, fields: a real prompt and its request fields, such as its tools; see `RequestForm.probe`.
 
         Raises:
             ValueError: if a setting is wrong. The message is one line that begins with the setting to correct.
@@ -89,7 +89,8 @@ class ChatService:
         """Send a request, and return the server's reply or a `Failure`.
 
         The failure's kind is "busy" (try later), "rejected" (only this request fails) or "error" (all requests fail).
-        If the request itself may be at fault, it is sent a second time after a control request has succeeded.
+        If the request itself may be at fault, a short test request checks the server. If the test succeeds, the request
+        is sent a second time.
 
         Args:
             fields: the fields of this request alone, such as its seed.
@@ -135,7 +136,7 @@ class ChatService:
         return attempts.num_failed >= MAX_SERVER_ERRORS and not may_compete
 
     async def _send_control(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Failure | None:
-        """Send a short control request; return None if the service works, otherwise the service's `Failure`."""
+        """Send a short test request; return None if the server works, and otherwise a "busy" or "error" `Failure`."""
         try:
             error = await self._form.probe(partial(_rejection, self.client), prompt, fields)
         except Unsupported as unsupported:
@@ -161,7 +162,7 @@ def _usage_of(reply: object) -> dict[str, int]:
 
 
 async def _rejection(client: ChatClient, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Exception | None:
-    """Send a probe request, and return the error with which the server rejects it, or None if it is answered.
+    """Send a test request, and return the error with which the server rejects it, or None if it is answered.
 
     Errors that say nothing about the options, such as an outage, are raised. A repeated status 500 counts as a
     rejection, because llama.cpp rejects some options that way.
@@ -180,9 +181,10 @@ async def _rejection(client: ChatClient, prompt: ChatPrompt, fields: Mapping[str
 
 
 def _failure(error: Exception) -> Failure:
-    """Classify a request's error as a `Failure`, without the help of a control request.
+    """Classify a request's error as a `Failure` from the error alone, without testing the server.
 
-    Only a wrong API key and OpenAI's code for spent credit are beyond doubt.
+    Only a wrong API key and OpenAI's code for spent credit certainly affect all requests, and get the kind "error". A
+    timeout is "busy", and an unrecognized error is "rejected".
     """
     if _status(error) == 401 or getattr(error, "code", None) == "insufficient_quota":
         return Failure("error", describe(error))
