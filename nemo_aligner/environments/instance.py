@@ -66,7 +66,10 @@ class Instance:
         return not self._methods.get(name) and self._accepts(name, *arguments)
 
     def warnings(self) -> list[str]:
-        """Return warnings about methods whose docstring seems to be missing, or to be there by mistake."""
+        """Return warnings about environment methods that seem to lack a docstring, or to have one by mistake.
+
+        A docstring is what makes a method a tool.
+        """
         kind = type(self.environment).__name__
         found = [
             f"{kind}.{name} has a docstring, so it is a tool and only the model calls it; remove the docstring if the "
@@ -104,7 +107,10 @@ class Instance:
         return getattr(self.environment, "done", None) is True
 
     def reward(self) -> float | str | None:
-        """Call `get_reward`, and return the reward, or a text that says why it failed; None if there is no reward."""
+        """Call the environment's `get_reward`, and return the reward, or a text that says why the call failed.
+
+        Returns None if the environment has no `get_reward`, or if that method returns None.
+        """
         if not self.has_reward:
             return None
         try:
@@ -119,7 +125,10 @@ class Instance:
         return f"got {one_line(repr(value), 80)} from get_reward, which is not a finite number"
 
     def close(self) -> None:
-        """Call `close` if there is one, and drop the instance so that its finalizers run."""
+        """Call the environment's `close` if it has one, and drop the environment object so that its finalizers run.
+
+        An exception from `close` is logged as a warning.
+        """
         try:
             if self._accepts("close"):
                 settled(self.environment.close())

@@ -50,7 +50,7 @@ class McpServer:
         self._session: tuple[Any, Any] | None = None
 
     def schemas(self) -> list[dict]:
-        """Return the schemas of the server's tools in the format that chat templates take, and end the session.
+        """Return the schemas of the MCP server's tools in the format that chat templates take, and end the session.
 
         Raises:
             ConfigError: if the server cannot be reached or has no tools.
@@ -74,11 +74,11 @@ class McpServer:
         return [{"type": "function", "function": function} for function in functions]
 
     def tool(self, schema: dict) -> Tool:
-        """Return a `Tool` that calls the server's tool with this schema, which comes from `schemas()`."""
+        """Return a `Tool` that calls the MCP server's tool with this schema, which comes from `schemas()`."""
         return Tool(schema, functools.partial(self._call, schema["function"]["name"]))
 
     def close(self) -> None:
-        """End the session, if there is one."""
+        """End the session with the MCP server, if one is open."""
         self._session = None
         self._stack.close()
 
@@ -95,7 +95,7 @@ class McpServer:
         return portal.call(functools.partial(getattr(client, method), *arguments, **keywords))
 
     def _connect(self) -> tuple[Any, Any]:
-        """Open a session, and return its anyio portal and its MCP client.
+        """Open a session with the MCP server, and return its anyio portal and its client, or raise `McpUnavailable`.
 
         The SDK is asynchronous, so the session lives in a thread with an event loop.
         """

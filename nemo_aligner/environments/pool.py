@@ -114,7 +114,11 @@ class EnvironmentPool(Environments):
         return self.has_reward and used.isdisjoint(self._reward_methods)
 
     def prepare_for(self, functions: Collection[Signature]) -> None:
-        """Set whether ending an episode calls `get_reward` and keeps the instance alive, as these rewards need."""
+        """Configure the end of each episode for the reward functions with these signatures.
+
+        The environment's `get_reward` is called if one of the rewards is the environment's reward. The environment
+        object is kept alive for scoring if one of the reward functions reads its attributes.
+        """
         self.takes_reward = any(each.is_environment_reward for each in functions)
         self.keep_alive = any(each.environment_attributes is not None for each in functions)
 
@@ -123,7 +127,7 @@ class EnvironmentPool(Environments):
         return self._workers.closed.is_set()
 
     def close(self) -> None:
-        """Close every instance and end the workers. Can be called repeatedly."""
+        """Close every environment object and end the worker processes. Can be called repeatedly."""
         self._workers.close()
 
     def check(self, record: Mapping) -> None:
@@ -141,7 +145,9 @@ class EnvironmentPool(Environments):
             )
 
     def begun(self, record: Mapping) -> EnvironmentState | None:
-        """Reset an environment with a prompt's record as a dry run, and return the state that rewards would get.
+        """Begin and end a dry-run episode for a prompt's record, and return the environment's state for rewards.
+
+        Returns None if there are only standalone tools.
 
         Raises:
             ConfigError: if the dry run fails.
@@ -197,7 +203,11 @@ class EnvironmentPool(Environments):
                 return found
 
     def _deliver(self, slot: _Slot, result: Any) -> list[tuple[int, Any]]:
-        """Process a worker's result, and return `[(episode, result)]`, or [] if the episode was dropped."""
+        """Turn the result of a worker's request into `[(episode, result)]`, or [] if the episode was cancelled.
+
+        After a failure, the worker is stopped. A failed episode is removed from its worker, and so is an ended episode
+        unless the rewards still need its environment.
+        """
         episode, request, slot.request = slot.episode, slot.request or "", None
         if isinstance(result, ConfigError):
             result = Failure("error", f"raised {result}")
@@ -217,7 +227,10 @@ class EnvironmentPool(Environments):
         return [(episode, result)]
 
     def _start_queued(self) -> None:
-        """Begin queued episodes while there are free slots. A slot whose episode was dropped may still be busy."""
+        """Begin queued episodes while fewer than `num_at_once` workers are in use.
+
+        A worker whose episode was cancelled counts as in use until its last request returns.
+        """
         while self._queued and sum(map(_is_taken, self._slots.values())) < self.num_at_once:
             episode, record, seed = self._queued.popleft()
             name = self._environment_of(record)
@@ -228,10 +241,10 @@ class EnvironmentPool(Environments):
             self._submit(slot, "begin", name, columns, seed, retry_s)
 
     def _free_slot(self, name: str | None) -> _Slot:
-        """Return a free slot for the environment `name`, preferably one that already has an instance of it.
+        """Return an idle worker's slot for the environment `name`, preferably one that already runs that environment.
 
-        Otherwise a new worker is forked. At the limit `num_at_once`, a free worker of another environment is taken
-        instead, and later closes its instance.
+        Otherwise a new worker is forked. If the pool already has `num_at_once` workers, an idle worker of another
+        environment is taken instead, and later closes its old environment object.
         """
         free = [slot for slot in self._slots.values() if not _is_taken(slot)]
         slot = next((slot for slot in free if slot.name == name), None)
@@ -278,7 +291,7 @@ def _name_of(tool: Mapping | str) -> str:
 
 
 def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
-    """Start and return a pool for the environment and tools in `settings`; None if there are none.
+    """Start and return a pool of workers for the environment and tools in `settings`; None if neither is set.
 
     The caller closes the pool.
 
@@ -294,7 +307,7 @@ def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
 def with_tools(
     environment: Factory | str | None, tools: Sequence[Callable | str] | Callable | str, **settings
 ) -> EnvironmentPool:
-    """Start and return a pool for an environment and tools, each given as a Python object or by name.
+    """Start and return a pool of workers for an environment and tools, each given as a Python object or by name.
 
     `settings` are the other fields of `EnvironmentSettings`. The caller closes the pool.
 
@@ -310,9 +323,10 @@ def with_tools(
 def having_tools(
     environment: Factory | str | None = None, tools: Sequence[Callable | str] | Callable | str = (), **settings
 ) -> Iterator[EnvironmentPool | None]:
-    """Yield a running pool for an environment and tools, and close it on exit; yield None if there are none.
+    """Yield a pool of workers for an environment and tools, and close it on exit; yield None if neither is given.
 
-    Each is given as a Python object or by name. `settings` are the other fields of `EnvironmentSettings`.
+    The environment and each tool are given as a Python object or by name. `settings` are the other fields of
+    `EnvironmentSettings`.
     """
     if environment is None and not tools:
         yield None
@@ -344,7 +358,10 @@ def _source(given: Factory | str, setting: str) -> Source:
 
 
 def _resolve_annotations(given: object) -> None:
-    """Evaluate string annotations now: the names in them are not pickled with a function."""
+    """Replace the string annotations of a function, or of a class's methods, with the evaluated types, in place.
+
+    This must precede pickling, because the names in such strings are not pickled with a function.
+    """
     for each in vars(given).values() if inspect.isclass(given) else [given]:
         if inspect.isfunction(each):
             with contextlib.suppress(Exception):  # the worker reports it, with the tool's name

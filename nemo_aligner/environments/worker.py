@@ -69,7 +69,10 @@ class EnvironmentService(Service):
     # In the template process
 
     def load(self) -> tuple[list[str | None], str]:
-        """Import the user's code. Returns the environment names ([None] unless there is a dict), and a fingerprint."""
+        """Import the user's environments and tools, and return the environments' names and a fingerprint of the code.
+
+        The names are [None] unless the user has given a dict of environments. MCP servers are asked for their tools.
+        """
         fingerprints = [] if self._source is None else [self._load_factories(self._source)]
         for source in self._tool_sources:
             if is_mcp(source.target):
@@ -101,7 +104,10 @@ class EnvironmentService(Service):
     # In a fork
 
     def describe(self, name: str | None) -> Description:
-        """Create an instance of the environment `name`, which later episodes reuse, and return its description."""
+        """Create the environment `name`, and return its tool schemas, its reward methods and any warnings about it.
+
+        Later episodes reuse the environment object.
+        """
         self._prepare(name)
         instance, schemas = self._instance, [tool.schema for tool in self._tools.values()]
         if instance is None:
@@ -110,7 +116,11 @@ class EnvironmentService(Service):
         return Description(schemas, methods, instance.warnings())
 
     def begin(self, name: str | None, record: Mapping, seed: int, retry_s: float) -> Opening | Failure:
-        """Reset the environment, retrying for up to `retry_s` seconds while a service that it calls is busy."""
+        """Seed and reset the environment `name` for a new episode, and return its first observation and its tools.
+
+        Retries for up to `retry_s` seconds while a service that the environment calls is busy. An exception is returned
+        as a `Failure`.
+        """
 
         def attempt() -> Opening | Failure:
             try:
