@@ -66,17 +66,17 @@ class ExampleWatch:
         self._has_prompt = self._lacks_response = False
 
     def show(self, example: Example | None) -> None:
-        """Print and save `example`. Call this before the first step.
+        """Print and save a training example, which shows the model's input and the tokens in the loss, before step 1.
 
-        With None, the example is taken from the first episode instead, because an episode begins with more than its
-        prompt.
+        With None, nothing is shown now, and `look` later takes the example from the first episode. This is for
+        multi-turn runs, where an episode begins with more than its prompt.
         """
         self._lacks_response = example is None or example.num_in_loss == 0
         if example is not None:
             self._publish(example, example.lines())
 
     def look(self, kept: Sequence[Rollout], sampled: Sequence[Rollout], shows_reward: bool = True) -> None:
-        """Show the best trainable rollout in `kept` as the example, unless a response has been shown already.
+        """Print and save the best trainable rollout in `kept` as an example, unless a response was shown before.
 
         Call this at each step. `kept` are this replica's selected rollouts, and `sampled` are all of its rollouts. If
         none is trainable and no prompt has been shown yet, the first sampled prompt is shown.

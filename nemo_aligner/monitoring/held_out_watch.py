@@ -67,7 +67,11 @@ class HeldOutWatch:
     """Tracks a run's validations, also across resumes, for early stopping and to warn of a worse model."""
 
     def __init__(self, stop_at_reward: float | None = None, patience: int | None = None, num_sft_steps: int = 0):
-        """Begin without validations. `stop_at_reward` and `patience` are the early stopping `LoopSettings`."""
+        """Begin with no recorded validations, and store the early stopping settings.
+
+        Training should stop once the validation reward reaches `stop_at_reward`, or after `patience` validations
+        without a new best.
+        """
         self._stop_at_reward, self._patience, self._num_sft_steps = stop_at_reward, patience, num_sft_steps
         self.validations: list[Validation] = []
         self._has_fallen = False
@@ -112,7 +116,11 @@ class HeldOutWatch:
             )
 
     def reason_to_stop(self) -> str | None:
-        """Return a message if `stop_at_reward` or `patience` calls for early stopping; otherwise None."""
+        """Return a message that says why training should stop early, or None if it should continue.
+
+        Training stops if the last validation reward has reached `stop_at_reward`, or if the last `patience` validations
+        brought no new best.
+        """
         if not self.validations:
             return None
         best, last = self._best(), self.validations[-1]
@@ -129,10 +137,10 @@ class HeldOutWatch:
         return max(self.validations, key=lambda each: -math.inf if math.isnan(each.reward) else each.reward)
 
     def _add(self, validation: Validation) -> tuple[Validation, float, float] | None:
-        """Record a validation, and return a comparison with the best earlier one if it is significantly worse.
+        """Record a validation, and return a comparison with the best earlier one if the new one is significantly worse.
 
-        The result is the best validation, the change in reward since then, and the standard error of that change. It is
-        None if there is no such drop, or if one was already returned since the best validation.
+        The result is the best validation, the change in reward since then, and the standard error of that change. The
+        result is None if there is no such drop, or if a drop was already returned since the best validation.
         """
         best = self._best() if self.validations else validation
         self.validations.append(validation)

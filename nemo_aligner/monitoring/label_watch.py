@@ -39,7 +39,7 @@ class LabelWatch:
         self._is_off, self._has_warned = labels == LabelSet(), False
 
     def look(self, step: int, table: pd.DataFrame, rollouts: Sequence[Rollout]) -> None:
-        """Count each label's prompts without a good response in this step, and warn if a label has been lost.
+        """Track which classification labels get no good response, and warn once if the model has stopped sampling one.
 
         `table` has the step's rollouts on all replicas, from `rollout_table`, and `rollouts` are this replica's.
         Collective over the data-parallel group.
@@ -64,7 +64,10 @@ class LabelWatch:
             self._warn(step, any(each.has_reasoning for each in rollouts))
 
     def _response(self, rollout: Rollout) -> tuple[int, str | None, str]:
-        """Return the index of a rollout's prompt, and the short forms of its reference and its answer."""
+        """Return the index of a rollout's prompt, the reference answer (or None), and the model's answer.
+
+        Both texts are normalized and shortened for comparison.
+        """
         text = "" if rollout.completion is None else short_form(rollout.parsed.answer.text)
         return rollout.prompt.index, reference_of(rollout.prompt.record, self._columns), text
 

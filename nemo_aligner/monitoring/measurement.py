@@ -64,7 +64,7 @@ class SampledStep:
 
     @property
     def scored(self) -> list[Rollout]:
-        """The rollouts that were sent for scoring, which excludes the surplus of adaptive sampling."""
+        """The rollouts that were sent for scoring, without the extra ones that adaptive sampling did not need."""
         return [each for each in self.rollouts if each.reward is not None or "unjudged" in each.details]
 
     @property
@@ -74,7 +74,10 @@ class SampledStep:
 
 
 def summarize(rollouts: Sequence[Rollout], tokenizer: Any) -> dict[str, Any]:
-    """Return the metrics of all replicas' rollouts, and under `table` this replica's first rollout, if it has one."""
+    """Return the metrics of all replicas' rollouts, with this replica's first rollout as an example under `table`.
+
+    The key `table` is missing if this replica has no rollouts.
+    """
     shown = {"table": example(rollouts[0], tokenizer)} if rollouts else {}
     return {**shown, **rollout_metrics(rollout_table(rollouts))}
 
@@ -104,7 +107,7 @@ def measure_validation(
 ) -> Measurement:
     """Compute the metrics of a validation's rollouts.
 
-    Without a threshold, pass@k counts a reward of at least 1 as correct.
+    Without a reward threshold (`acceptance`), pass@k counts a reward of at least 1 as correct.
     """
     acceptance = acceptance or (Acceptance(at_least=1.0) if num_per_prompt > 1 else None)
     table = rollout_table(rollouts, (), acceptance)

@@ -120,7 +120,10 @@ class Monitor:
                 self.page.finish()
 
     def resume(self, step: int, repeats_validation: bool) -> None:
-        """Set aside the logs of the steps that a run resumed at `step` repeats, and load its earlier validations."""
+        """Prepare to resume at `step`: set aside the logs of steps that will run again, and load earlier validations.
+
+        `repeats_validation` says that the validation at `step` itself will run again.
+        """
         for split in ("sft", "train", TRAINED_ON):
             self.rollout_log.set_aside(split, step)
         for split in ("val", validation_loss.SPLIT):
@@ -130,9 +133,10 @@ class Monitor:
     # Training steps
 
     def before_update(self, step: SampledStep, sampled: Sequence[Rollout]) -> None:
-        """Show a training example if one is still due, and once keep some of `sampled` for measuring drift.
+        """Show a training example if none with a response was shown yet, and store rollouts for measuring drift.
 
-        No rollouts are kept from a supervised step, or if validation measures the drift.
+        Drift is the model's distance from the starting model. The rollouts are taken from `sampled`, only once. None
+        are stored from a supervised step, or if validation measures the drift.
         """
         self.example.look(step.chosen, step.rollouts, shows_reward=not step.is_supervised)
         if self._has_first_step or step.is_supervised or self._validation_measures_drift:
@@ -155,7 +159,7 @@ class Monitor:
 
         Args:
             split: "train" or "sft".
-            trained_among: takes the kept rollouts, and returns the ones that reached the optimizer.
+            trained_among: takes the selected rollouts, and returns the ones that reached the optimizer.
         """
         own = {}
         self._step_in_words = _loss_in_words
@@ -180,16 +184,16 @@ class Monitor:
             self.labels.look(step, table, sampled.rollouts)
 
     def show_step(self, step: int, last_step: int, loss: float) -> None:
-        """Print the line of the step that was logged last."""
+        """Print a one-line summary of the training step that was logged last, such as its reward and loss."""
         label, time_left = step_name(step, self._num_sft_steps, last_step), self.progress.end_step(step, last_step)
         note(f"{label:10} {self._step_in_words(loss)}{time_left}")
 
     def log_text(self, step: int, is_due: bool) -> None:
-        """Log how the responses' length, repetition and drift have changed since the first step.
+        """Log how the responses' length and repetition have changed since the first step, and the model's drift.
 
-        This happens if `is_due`, and every ten steps in a run without validation.
-
-        The terminal shows the line only while the responses look like reward hacking.
+        Drift is the distance from the starting model, which is measured here unless validation does so. Nothing happens
+        unless `is_due`, or at every tenth step of a run without validation. The terminal shows the line only while the
+        responses look like reward hacking.
         """
         if not (is_due or (self._loop.val_check_interval <= 0 and step % _STEPS_BETWEEN_TEXT_LINES == 0)):
             return
@@ -208,13 +212,16 @@ class Monitor:
         """Write a validation's rollouts to the rollout log, and keep its measurement for `log_validation`.
 
         `is_plain_sample` says that the rollouts were sampled from the model's unchanged distribution, so that they can
-        be used to measure drift.
+        be used to measure drift from the starting model.
         """
         self.rollout_log.write("val", step, measurement.rollouts)
         self._validation = measurement, is_plain_sample
 
     def add_validation_loss(self, step: int, loss: float) -> None:
-        """Log the loss of the validation set's own responses, in place of rollouts."""
+        """Write the loss on the validation set's given responses to the log, and keep it for `log_validation`.
+
+        Such a validation samples no rollouts.
+        """
         self.rollout_log.write_loss(step, loss)
         self._validation_loss = loss
 
@@ -234,10 +241,10 @@ class Monitor:
         return metrics
 
     def log_validation(self, step: int, metrics: dict | None, num_passes: float, lr: float) -> None:
-        """Print and log the pending validation's results, and warn if the model has become worse.
+        """Print and log the results of the validation that has just run, and warn if the model has become worse.
 
         Args:
-            metrics: what `run_validation` returned. If an override returns None, the metrics from
+            metrics: what `run_validation` returned. If a subclass's version returns None, the metrics from
                 `complete_validation` are used.
             num_passes: the number of passes over the training prompts so far.
         """

@@ -110,7 +110,7 @@ class SelectionWatch:
 
     @property
     def is_stuck_on_lowest(self) -> bool:
-        """Whether each of the last four steps trained on a response with the lowest reward since the (re)start."""
+        """Whether each of the last four steps trained on a response with the lowest reward since this process began."""
         return self._num_steps_on_lowest >= _STEPS_ON_LOWEST
 
     def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame, caveat: str) -> None:
@@ -131,8 +131,8 @@ class SelectionWatch:
     def _cause(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
         """Return why a step trained on nothing, as a short name and a message.
 
-        The cause is the most common obstacle among the responses that reach the threshold, or among all responses if
-        none does.
+        The cause is the most common obstacle, such as truncation or a missing reward, among the responses that reach
+        the reward threshold, or among all responses if none does.
         """
         passing = table[table.passes == 1]
         rows, which = (passing, "correct responses") if len(passing) else (table, "responses")
@@ -189,7 +189,10 @@ class SelectionWatch:
 
 
 def _caveat(rollouts: Sequence[Rollout]) -> str:
-    """Return the caveat to append to advice on --sft-epochs if any rollout has reasoning; otherwise ""."""
+    """Return a caveat that SFT may stop the model's reasoning if any rollout has reasoning; otherwise "".
+
+    Callers append the caveat to advice on --sft-epochs.
+    """
     return SFT_ENDS_REASONING * any(each.has_reasoning for each in rollouts)
 
 

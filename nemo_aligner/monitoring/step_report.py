@@ -29,10 +29,12 @@ class StepReport:
         self.tables = {split: pd.DataFrame(columns=columns) for split in ("train", "val")}
 
     def log_rollouts(self, phase: str, step: int, metrics: dict, own: dict) -> None:
-        """Log the metrics of a phase, `train`, `sft` or `val`, and the rollout under their key `table`.
+        """Log the `metrics` of a phase (`train`, `sft` or `val`), and keep them for naming and ranking checkpoints.
+
+        An example rollout under `metrics["table"]` is appended to the logged table of examples.
 
         Args:
-            own: the metrics before any override. Checkpoints may be ranked by one that the override has left out.
+            own: the metrics before a trainer subclass changed them. They are kept too, but are not logged.
         """
         numbers = {key: value for key, value in metrics.items() if key != "table"}
         self._logger.log_metrics(numbers, step=step, prefix=f"{phase}_rollouts/")
@@ -53,7 +55,7 @@ class StepReport:
         return {key: torch.as_tensor(value) for key, value in (metrics | max_over_ranks(self._timer.parts())).items()}
 
     def end_step(self, step: int) -> None:
-        """Log where the time and the memory of the step went, and forget its metrics."""
+        """Log the step's timers and peak memory use, as maxima over ranks, and reset them and the stored metrics."""
         self._logger.log_metrics(max_over_ranks(self._timer.parts()), step=step, prefix="timers/")
         phases = self._timer.consume()
         self._logger.log_metrics(max_over_ranks(phases), step=step, prefix="timers/phase_")

@@ -56,7 +56,7 @@ class StepText:
     def degeneration_since(self, first: "StepText") -> str | None:
         """Describe how the responses have degenerated since the step `first`, or return None if they have not.
 
-        They have degenerated if they are much less varied, or of a very different length.
+        The responses have degenerated if they are much less varied, or of a very different length.
         """
         if not first.length >= _SHORTEST_TEXT:
             return None
@@ -68,9 +68,10 @@ class StepText:
 
 
 def are_answers(rollouts: Sequence[Rollout], columns: Sequence[str]) -> bool:
-    """Return whether the responses are answers of the same kind as their references, and so may rightly be alike.
+    """Return whether the responses resemble their reference answers in kind, so that repetition among them is normal.
 
-    They are if most prompts have a response with the words of the reference, or if responses and references are short.
+    That is so if at least half of the prompts have a response with exactly the words of the reference, or if responses
+    and references are both short, as labels are.
     """
     texts: dict[Prompt, list[list[str]]] = defaultdict(list)
     for each in (each for each in rollouts if each.completion is not None):
@@ -123,7 +124,7 @@ class TextWatch:
         Only global rank 0 saves the first step's figures to a file.
 
         Args:
-            may_be_alike: the responses may rightly be alike (see `are_answers`), so there is no warning.
+            may_be_alike: similar responses are expected, as with labels (see `are_answers`), so there is no warning.
         """
         names = ("global_rewards", "global_rewards_stderr", "global_response_lengths_mean", "repetition")
         now = self._last = StepText(step, *(float(metrics.get(name, math.nan)) for name in names))
@@ -142,7 +143,7 @@ class TextWatch:
     def in_words(self, drift: float) -> str | None:
         """Return a log line with the responses' length and repetition at the first and last step, and the drift.
 
-        Returns None before the first step. `drift` is in nats per token, or NaN.
+        Returns None before the first step. `drift` is the distance from the starting model in nats per token, or NaN.
         """
         if self._first is None or self._last is None:
             return None
