@@ -48,10 +48,10 @@ def difference(before: pd.DataFrame, after: pd.DataFrame) -> tuple[float, float]
 
 
 def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
-    """Return lines for the terminal that compare a run's best step with its last step and with the start.
+    """Return lines for the terminal that compare a run's best validation reward with the last and the untrained one.
 
     There are several lines if the best and the last step differ in reward, and one if they tie. If the last step is the
-    best, there is one line if the start was better, and otherwise none.
+    best, there is one line if the untrained model was better, and otherwise none.
 
     The best step is the step of the best checkpoint or, without one, the step with the highest reward.
 
@@ -96,7 +96,7 @@ def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
 def shares_of_gain(validations: Mapping[int, pd.DataFrame], num_sft_steps: int) -> list[str]:
     """Return a sentence on how much of the change in reward came from the SFT warm-up, and how much from later steps.
 
-    `validations` has the rollouts by step. The list is empty unless it includes the start, the end of the warm-up and a
+    `validations` has the rollouts by step. The list is empty unless it includes step 0, the end of the warm-up and a
     later step.
     """
     if not ({0, num_sft_steps} <= validations.keys() and 0 < num_sft_steps < max(validations)):
@@ -107,10 +107,11 @@ def shares_of_gain(validations: Mapping[int, pd.DataFrame], num_sft_steps: int) 
 
 
 def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int) -> str | None:
-    """Say why a classifier's warm-up should be longer; None unless it has unused rows and was still improving.
+    """Return a phrase that says why a classifier's SFT warm-up should be longer, or None if it need not be.
 
-    The end of the warm-up is compared with the validation nearest to its middle, or with the start if it has had none.
-    `heldout` has the rollouts of all validations. The run has trained on `num_seen` of an epoch's `num_prompts` rows.
+    It should be longer if training rows are unused and the validation reward was still rising. For this, the end of the
+    warm-up is compared with the validation nearest to its middle, or else with step 0. `heldout` has the rollouts of
+    all validations. The run has trained on `num_seen` of an epoch's `num_prompts` rows.
     """
     if "answered" not in heldout or num_seen >= num_prompts or not num_sft_steps:
         return None
@@ -130,7 +131,9 @@ def reason_for_more_sft(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
 
 
 def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, num_sft_steps: int = 0) -> list[str]:
-    """Return phrases that say why more steps may help; none if the validation reward is perfect, fell or stays 0.
+    """Return phrases that say why more training may help: the validation reward still rises, or prompts are unused.
+
+    The list is empty if the validation reward is perfect, has fallen, or has always been 0.
 
     Args:
         heldout: the rollouts of all validations, as `read_rollouts` has them.

@@ -30,12 +30,13 @@ class Section(NamedTuple):
 def label_sections(models: Mapping[str, pd.DataFrame], keeps_all: bool = True) -> list[Section]:
     """Return the report's tables of the reward by label, the accuracies and the confusions.
 
-    Without a label set, there is only the first table, and only if a few references repeat.
+    If the run has no classification labels, there is only the table of rewards, and only if the prompts share a few
+    distinct reference answers.
 
     Args:
         models: the rollouts of each model or validation, from `with_labels`.
         keeps_all: with many labels, the table of rewards shows only the last model's worst labels. If true, the other
-            labels are kept as `folded`.
+            labels are kept in `Section.folded`, which the HTML report shows on request.
     """
     models = {name: table[table.reference.notna()] for name, table in models.items() if "reference" in table}
     models = {name: table for name, table in models.items() if len(table)}
@@ -74,7 +75,7 @@ def labels_in_words(models: Mapping[str, pd.DataFrame]) -> list[str]:
 
 
 def listed(labels: pd.Index, separator: str = ", ") -> str:
-    """Return the first few labels in quotes, and the number of the others."""
+    """Return a text that lists the first five labels in quotes, followed by "and N more" if there are others."""
     others = f" and {len(labels) - _MOST_NAMED} more" if len(labels) > _MOST_NAMED else ""
     return separator.join(map(repr, labels[:_MOST_NAMED])) + others
 
@@ -135,9 +136,10 @@ def _recall(rollouts: pd.DataFrame) -> tuple[float, float]:
 
 
 def _baseline(rollouts: pd.DataFrame, counts: pd.Series) -> str:
-    """Return a line on the score of always giving the most common label.
+    """Return a line with the accuracy and balanced accuracy of a model that always answers the most common label.
 
-    The line has the reward only if that label was given as the answer to a prompt of every label.
+    The line also estimates that model's reward, if the rollouts have that answer for prompts of every label. `counts`
+    has the number of prompts for each label, in descending order.
     """
     label, share = counts.index[0], counts.iloc[0] / counts.sum()
     line = (
@@ -161,7 +163,10 @@ def _matrix(name: str, rollouts: pd.DataFrame, counts: pd.Series) -> Section:
 
 
 def _worst_confusions(models: Mapping[str, pd.DataFrame]) -> Iterator[Section]:
-    """Yield a table of the most frequent confusions between labels, if any. For a run, only its last model counts."""
+    """Yield a table of the most frequent confusions between labels, if there are any.
+
+    If `models` are a run's "before" and "after", only "after" is included.
+    """
     models = {"after": models["after"]} if models.keys() == {"before", "after"} else models
     names, rows = [], []
     for name, table in models.items():

@@ -30,12 +30,15 @@ def short_form(text: str) -> str:
 
 
 def is_shortened(short: str) -> bool:
-    """Return whether a result of `short_form` lacks the middle of its text."""
+    """Return whether `short`, a text normalized by `short_form`, had its middle cut out for exceeding 60 characters."""
     return len(short) > _LONGEST
 
 
 def save_references(rollouts: Path, columns: list[str], labels: LabelSet | None) -> None:
-    """Save the columns that may hold references, and the label set, in a run's folder `rollouts`. Raises OSError."""
+    """Save the names of the columns that may hold reference answers, and the label set, in the folder `rollouts`.
+
+    Nothing is written if the folder already has the same values. Raises OSError if the write fails.
+    """
     if (columns, labels) != read_references(rollouts):
         write_record(rollouts / _FILE, {"columns": columns, "label_set": None if labels is None else labels.saved()})
 

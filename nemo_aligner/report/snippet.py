@@ -29,15 +29,15 @@ class Usage:
     arguments: dict[str, Any]
 
     def save(self, run: Path) -> None:
-        """Write the record into a run's folder."""
+        """Write this description of how to call the model to `rollouts/usage.json` in the run folder `run`."""
         (run / "rollouts").mkdir(parents=True, exist_ok=True)
         write_record(run / "rollouts" / _FILE, asdict(self))
 
 
 def usage_section(run: Path) -> dict[str, Any] | None:
-    """Return the template values for the report's section on using the model.
+    """Return the values for the HTML report's section on using the model, which include a Python snippet.
 
-    Returns None if the run has logged no rollout, or has no saved prompt (runs from before 0.11.0).
+    Returns None if the run has logged no rollout, or has not saved its prompt settings (runs from before 0.11.0).
     """
     saved = read_record(run / "rollouts" / _FILE)
     split, line = next(_first_lines(run), (None, None))
@@ -65,7 +65,10 @@ def _first_lines(run: Path) -> Iterator[tuple[str, dict]]:
 
 
 def _loading(run: Path, output: str | None) -> list[str]:
-    """Return lines of code that load the exported model. If the run exports none, they make a temporary export."""
+    """Return lines of Python code that load the run's exported model from the folder `output`.
+
+    If `output` is None, the code first exports the run to a temporary folder.
+    """
     imports = "from transformers import AutoModelForCausalLM, AutoTokenizer"
     loading = "tokenizer, model = AutoTokenizer.from_pretrained(folder), AutoModelForCausalLM.from_pretrained(folder)"
     if output is not None:

@@ -23,7 +23,7 @@ def read_losses(rollouts: Path) -> pd.Series:
 def losses_in_words(losses: pd.Series) -> list[str]:
     """Return lines for the terminal that summarize the validation losses.
 
-    They give the first and the last loss, the best step unless it is the last, and a warning if the start was best.
+    They give the first and the last loss, the best step unless it is the last, and a warning if step 0 was best.
     """
     if losses.empty:
         return []

@@ -46,7 +46,7 @@ def before_and_after(heldout: pd.DataFrame) -> dict[str, pd.DataFrame]:
 
 
 def collapse(rollouts: pd.DataFrame) -> str | None:
-    """Describe a model's collapse to one answer, or its failure on certain references; otherwise return None.
+    """Describe how a model gives one answer to nearly all prompts, or fails on certain reference answers; else None.
 
     The result is a verb phrase to print after the model's name, such as "is almost never right where ...".
     """
@@ -59,7 +59,9 @@ def collapse(rollouts: pd.DataFrame) -> str | None:
 
 
 def several_labels(rollouts: pd.DataFrame) -> str | None:
-    """Say how often a model is rewarded for naming several labels, in words that follow its name; None if seldom.
+    """Return a phrase on how many rewarded answers name several labels, to print after the model's name.
+
+    Returns None if there are fewer than five such answers, or if they are less than a quarter of the rewarded ones.
 
     A reward that looks for the reference within a sentence also accepts a response that tries several labels.
     """
@@ -104,7 +106,10 @@ def no_labels(rollouts: pd.DataFrame) -> str | None:
 
 
 def remedy(model_reasons: bool) -> str:
-    """Return the advice for a model that has collapsed to one answer, with a caveat about SFT if the model reasons."""
+    """Return the advice for a model that gives one answer to all prompts: run SFT first, and add prompts.
+
+    If `model_reasons`, a caveat is appended that SFT may stop the model's reasoning.
+    """
     return _REMEDY + SFT_ENDS_REASONING * model_reasons
 
 
@@ -159,7 +164,7 @@ def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:
 
 
 def _one_answer(rollouts: pd.DataFrame) -> str | None:
-    """Return a phrase if the model gives one answer to nearly all prompts, whatever the reference; else None.
+    """Return a warning phrase if the model gives one answer to nearly all prompts, whatever the reference; else None.
 
     With imbalanced labels, a good model also gives one answer to most prompts, but not to the prompts with other
     references, so these are checked separately.
@@ -177,7 +182,9 @@ def _one_answer(rollouts: pd.DataFrame) -> str | None:
 
 
 def _one_answer_by_rewards(rollouts: pd.DataFrame) -> str | None:
-    """Return a phrase if all responses are the same answer but earn different rewards; otherwise None.
+    """Return a warning phrase if all responses are the same answer but earn different rewards; otherwise None.
+
+    At least three prompts must score below the highest reward.
 
     Without references, different rewards for the same answer show that the prompts ask for different answers.
     """
@@ -188,7 +195,11 @@ def _one_answer_by_rewards(rollouts: pd.DataFrame) -> str | None:
 
 
 def _failed_references(rollouts: pd.DataFrame) -> str | None:
-    """Say for which references nine in ten responses are wrong, if the model does better on others."""
+    """Return a warning phrase on the reference answers for which at least 90% of the responses are wrong.
+
+    Returns None if there are no such references, or if the model does no better on the others. Without classification
+    labels, the only case reported is a model that is right for just one reference.
+    """
     counts = rollouts.drop_duplicates("prompt").reference.value_counts()
     judged = counts.index[counts >= FEWEST_OF_A_LABEL]
     if judged.empty:
@@ -206,9 +217,11 @@ def _failed_references(rollouts: pd.DataFrame) -> str | None:
 
 
 def _missed_references(rollouts: pd.DataFrame) -> str | None:
-    """Say which frequent references never earn a reward, unless chance can explain that or there is a label set.
+    """Return a warning phrase that names the frequent reference answers whose prompts never earn a positive reward.
 
-    If 80 % of the other prompts earn a reward, a reference needs six prompts, as 0.2 ** 6 is below `_LEAST_CHANCE`.
+    Returns None if there are no such references, if chance can explain them, or if the rollouts have classification
+    labels. If 80 % of the other prompts earn a reward, a reference needs six prompts, as 0.2 ** 6 is below
+    `_LEAST_CHANCE`.
     """
     if "answered" in rollouts:
         return None
@@ -222,7 +235,10 @@ def _missed_references(rollouts: pd.DataFrame) -> str | None:
 
 
 def _are_wrong(rollouts: pd.DataFrame, judged: pd.Index) -> pd.Series:
-    """Return for each response whether it names a wrong label, earns nothing, or names no label and scores low.
+    """Return a boolean for each response that says whether it is wrong: it names a wrong label, or it scores low.
+
+    A response that names the right label is wrong only if its reward is low and not positive. `judged` are the
+    reference answers that have enough prompts to be assessed.
 
     If the references' median rewards are 0.2, 1.0 and 1.2, then low is at most 0.7. A reward may also weight the
     references differently, so a low but positive reward is no error if that answer is typical of its reference.
