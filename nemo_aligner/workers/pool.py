@@ -99,7 +99,7 @@ class WorkerPool:
         return worker
 
     def submit(self, worker: Worker, method: str, *arguments: object, timeout_s: float) -> None:
-        """Have an idle worker call a method of its service; `results` returns the outcome."""
+        """Ask an idle worker to call `method` of its `Service` object, without waiting; `results` has the outcome."""
         worker.timeout_s, worker.deadline = timeout_s, time.monotonic() + timeout_s
         self._busy.add(worker)
         with contextlib.suppress(OSError):  # the worker has ended, which `results` reports
@@ -117,7 +117,10 @@ class WorkerPool:
                 return found
 
     def call(self, worker: Worker, method: str, *arguments: object, timeout_s: float) -> Any:
-        """Submit a request and wait for its value or `Failure`. A `ConfigError` of the service is returned, too."""
+        """Have a worker call `method` of its `Service` object, wait, and return the value or a `Failure`.
+
+        A `ConfigError` that the method raises is returned, not raised.
+        """
         self.submit(worker, method, *arguments, timeout_s=timeout_s)
         while not self.closed.is_set():
             if found := self._collect([worker], _POLL_S):
@@ -125,7 +128,10 @@ class WorkerPool:
         return _CLOSED
 
     def stop(self, worker: Worker) -> None:
-        """Let the worker close its service and exit, interrupting its request. Does not wait for that."""
+        """Tell a worker to clean up and exit, interrupting any running request, and return without waiting.
+
+        A worker whose service needs no cleanup is killed at once.
+        """
         if not worker.is_alive:
             return
         flush_s = (_INTERRUPT_S if worker in self._busy else _FLUSH_S) if self._service.has_user_files else 0
@@ -163,7 +169,11 @@ class WorkerPool:
             return [] if self.closed.is_set() else self._handle(workers, readable)
 
     def _handle(self, busy: Collection[Worker], readable: Collection[Worker]) -> list[tuple[Worker, Any]]:
-        """Read answers, enforce timeouts, and reap workers that were stopped."""
+        """Read the `readable` workers' replies, and return (worker, value or `Failure`) for each finished request.
+
+        A `busy` worker that has crashed or timed out is ended, and gets a `Failure`. Workers that were told to stop are
+        reaped once they exit, or killed at their deadline.
+        """
         found, now = [], time.monotonic()
         for worker in [*self._stopping, *busy]:
             try:

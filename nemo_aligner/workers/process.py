@@ -98,7 +98,10 @@ def _worker_environment() -> dict[str, str]:
 
 
 def index_in_worker(index: int) -> int:
-    """Convert a GPU's index in the command that started this worker to the GPU's index inside the worker."""
+    """Convert a GPU's index in the command that started this worker to the GPU's index inside the worker.
+
+    The two can differ because a worker lists its parent's GPU first in `CUDA_VISIBLE_DEVICES`.
+    """
     first = int(os.environ.get(_FIRST_GPU, 0))
     return 0 if index == first else index + (index < first)
 

@@ -40,7 +40,9 @@ def retry(
     closed: Event | None = None,
     on_retry: Callable[[Failure, int, float], object] = lambda failure, number, seconds: None,
 ) -> T | Failure:
-    """Call `attempt` until its result is not a "busy" failure. The last attempt is made after `total_s` seconds.
+    """Call `attempt` with backoff until its result is not a "busy" `Failure`, and return the last result.
+
+    The last attempt begins at most `total_s` seconds after the first.
 
     Args:
         closed: ends the retries once it is set.
@@ -63,12 +65,15 @@ def retry(
 def retry_batch(
     attempt: Callable[[list[int], float], list | Failure], size: int, total_s: float, subject: str, closed: Event
 ) -> list | Failure:
-    """Get a value for each of `size` inputs within `total_s` seconds. Values that have arrived are kept.
+    """Call `attempt` on a batch of `size` inputs, and retry failed inputs for up to `total_s` seconds.
+
+    Values that have arrived are kept. Inputs that find the service busy are retried with backoff. If a whole call
+    hangs, crashes or is rejected, each of its inputs is tried alone.
 
     Args:
         attempt: takes the indices of some inputs and the seconds left. Returns a value or `Failure` for each, or one
             `Failure` for the whole call.
-        subject: what is called, for a warning.
+        subject: the name of the called code or service, for a warning.
         closed: ends the retries once it is set.
 
     Returns:
@@ -121,7 +126,10 @@ class _Batch:
         return [half for half in (busy[:middle], busy[middle:]) if half]
 
     def worth_retrying(self, calls: list[list[int]]) -> list[list[int]]:
-        """Return `calls` without the inputs on which an otherwise working service keeps failing."""
+        """Return `calls`, the groups of input indices to retry, without the inputs that keep causing server errors.
+
+        An input is dropped after `MAX_SERVER_ERRORS` of them, but only if the service has answered some other input.
+        """
         if all(failed(value, "busy", "lost") for value in self.values):
             return calls
         calls = [[row for row in rows if self._num_server_errors[row] < MAX_SERVER_ERRORS] for rows in calls]

@@ -62,7 +62,9 @@ def main(connection_fd: int, lifeline: int) -> NoReturn:
 
 
 def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool = False) -> NoReturn:
-    """Answer requests until told to stop, then end this process and all that it has started.
+    """Run the methods of `service` that `connection` requests until told to stop, then kill this process's group.
+
+    The service is closed first. The group includes this process and all that it has started.
 
     Args:
         lifeline: a file descriptor that reaches end of file when the pool's process has ended.
