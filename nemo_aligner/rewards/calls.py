@@ -10,7 +10,7 @@ from nemo_aligner.rewards.trl import ChatText, completion
 
 
 def tool_calls_of(response: str | Sequence[Mapping], tools: Iterable[Mapping] | None = None) -> list[Call] | None:
-    """Return the calls of all turns of a response, each with `name` and `arguments`; None if one cannot be read.
+    """Return the tool calls of all turns of a response, each with `name` and `arguments`; None if one cannot be parsed.
 
     A model that was given tools must call them in its own format, as its server would require. Any other text, such
     as a response in a file, may use any supported format.

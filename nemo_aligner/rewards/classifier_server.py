@@ -17,7 +17,7 @@ _Text = tuple[Chat | None, str, str]
 
 
 def serve_classifier(model: RewardModel, settings: EndpointSettings) -> None:
-    """Serve a reward model until interrupted. Each request has the input `texts`, which `read_texts` parses."""
+    """Serve a reward model until interrupted, returning a reward for each prompt and answer in a request's `texts`."""
     endpoint.serve(
         partial(answer_separately, read=_read, score=partial(_score, model)),
         (TEXTS,),

@@ -16,7 +16,7 @@ SCHEMA_REMEDY = (
 
 
 def is_graded(details: Mapping[str, object]) -> bool:
-    """Return whether an OpenAI grader or the check of the response format has written these details."""
+    """Return whether a response's reward details come from an OpenAI-format grader or from the JSON schema check."""
     return any(key.rpartition("/")[2] in (GRADER_FAILED, SCHEMA_VALID) for key in details)
 
 
@@ -27,18 +27,24 @@ class FailedGrades:
         self._counts, self._reasons = Counter[str](), dict[str, object]()
 
     def add(self, details: Mapping[str, object]) -> None:
-        """Add the `details` of one response to the counts."""
+        """Count the grader failure or JSON schema violation that one response's reward `details` report, if any.
+
+        The response also counts towards the totals, and the first reason for each kind of failure is kept.
+        """
         names = {key.rpartition("/")[2]: value for key, value in details.items()}
         self._counts.update(names.keys() & {GRADER_FAILED, GRADER_ERROR, SCHEMA_VALID, SCHEMA_ERROR})
         self._reasons = {key: names[key] for key in names.keys() & {GRADER_ERROR, SCHEMA_ERROR}} | self._reasons
 
     @property
     def has_few_valid(self) -> bool:
-        """Return whether almost no answer satisfies the response format."""
+        """Whether fewer than 10% of the checked answers satisfy the JSON schema of the response format."""
         return self._counts[SCHEMA_ERROR] > (1 - _FEW_VALID) * self._counts[SCHEMA_VALID] > 0
 
     def warnings(self) -> Iterator[tuple[str, str]]:
-        """Yield a pair for each kind of failure that has occurred: its key in the details, and a warning."""
+        """Yield a warning about grader failures and one about JSON schema violations, if any were counted.
+
+        Each is a pair of the failure's key in a response's details and the warning's text.
+        """
         counts = self._counts
         if counts[GRADER_ERROR]:
             share = f"{counts[GRADER_ERROR]:,} of {counts[GRADER_FAILED]:,} responses"

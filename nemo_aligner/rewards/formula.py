@@ -34,7 +34,10 @@ def reward_in_words(
     may_reason: bool,
     num_responses: int,
 ) -> Iterator[str]:
-    """Yield the lines that show the weighted sum of rewards, what each function sees, and the flags that change this.
+    """Yield the lines that a command prints to describe its reward.
+
+    They show the weighted sum of rewards, whether each reward function sees the reasoning, the required response
+    format, and the flags that change these.
 
     Args:
         functions: the signatures of the sources that are not servers, under the same names.

@@ -34,18 +34,19 @@ _CHECKSUMS = {
 
 
 def earlier_identities(identity: str) -> set[str]:
-    """Return the forms in which releases 0.4 to 0.6 wrote `identity`, a text with descriptions of rewards.
+    """Return the texts with which releases 0.4 to 0.6 identified the saved rewards that `identity` identifies today.
 
-    A grader's version is replaced by a release's checksum only if the grader still scores as it did in that release.
+    Those releases wrote the checksum of a built-in grader's file in place of its version. The version is replaced only
+    if the grader still scores as it did in that release.
     """
     return {_as_in_release(identity, release) for release in _CHECKSUMS}
 
 
 def identity_in_0_4(identity: str, sees: str) -> str:
-    """Return `identity`, a text with descriptions of rewards, as version 0.4.0 and earlier wrote it.
+    """Return the text with which releases up to 0.4.0 identified the saved rewards that `identity` identifies today.
 
-    Those versions did not record which part of a response a reward saw. `sees` is today's name for the part that it
-    saw, and the suffix that names it is removed.
+    A built-in grader's version is replaced by its file's checksum. The suffix " sees=<sees>" is removed, because those
+    releases did not record which part of a response a reward saw.
     """
     return _as_in_release(identity, "0.4").replace(identity_suffix(sees), "")
 

@@ -59,12 +59,16 @@ def full_target(target: str) -> str:
 
 
 def implied_kwargs(target: str) -> dict[str, str]:
-    """Return the grader option that `target` sets if it is a reward model, a grader's file or a URL; otherwise {}."""
+    """Return the keyword argument that passes a reward's location to the grader that loads it.
+
+    That is {"model": target} for a reward model, {"file": target} for a grader file, {"url": target} for a server, and
+    {} for any other target.
+    """
     return {_LOCATED[kind][1]: target} if (kind := _kind_of_location(target)) else {}
 
 
 def stored_target(target: str) -> str:
-    """Return a target as a config stores it: a grader's short name becomes its import path, and others stay the same.
+    """Return a --reward value as a config stores it: a grader's short name becomes its import path, and others stay.
 
     Raises ConfigError for a bare name that is not a grader, or a shortened path of a grader's class.
     """
@@ -95,7 +99,7 @@ def _holds_model(path: Path) -> bool:
 
 
 def short_name(target: str) -> str:
-    """Return the short name of a built-in reward; any other target is returned unchanged."""
+    """Return the short name, such as "math", for a built-in reward's import path; any other `target` is unchanged."""
     if target.endswith(".environment_state.environment_reward"):
         return "the environment's get_reward"
     return next((name for name, path in GRADERS.items() if path == target), target)
@@ -130,5 +134,5 @@ def calls_a_model(target: str | None) -> bool:
 
 
 def is_majority_vote(target: str | None) -> bool:
-    """Return whether the reward is `majority_vote`, which compares a prompt's responses and needs a fixed number."""
+    """Return whether the reward is `majority_vote`, which needs a fixed number of responses per prompt."""
     return target in ("majority_vote", GRADERS["majority_vote"])

@@ -35,7 +35,9 @@ class ScoresFuture(FutureResult):
         return self.future is None or not concurrent.futures.wait([self.future], timeout_s).not_done
 
     def scores(self) -> Scores:
-        """Wait for the scores, which stay on the CPU. Collective over the replica, in the order of the requests.
+        """Wait for the batch's `Scores`, and return them on the CPU.
+
+        All ranks of the model replica must call this, in the order of the requests.
 
         Raises:
             RewardError: on every rank of the replica, with the same message.
@@ -45,7 +47,9 @@ class ScoresFuture(FutureResult):
     def result(self) -> torch.Tensor:
         """Wait for the scores, and return the rewards as float32 [B, 1] on this process's device; NaN for no reward.
 
-        Also sets `parts`, `lost`, `unjudged` and `details`. Collective over the replica, in the order of the requests.
+        Also sets the attributes `parts` (the terms of a weighted sum), `lost` and `unjudged` (the reasons for temporary
+        and permanent failures) and `details`. All ranks of the model replica must call this, in the order of the
+        requests.
         """
         scores = self.scores()
         self.lost, self.unjudged, self.details = scores.lost, scores.unjudged, scores.details
@@ -116,7 +120,10 @@ def submit(scorer: Scorer, rollouts: Sequence[Rollout], pad_id: int = 0, step: i
 
 
 def assign(scores: Scores, rollouts: Sequence[Rollout]) -> None:
-    """Store the reward, the partial rewards and the details of each row of `scores` in the corresponding rollout."""
+    """Store the reward, the terms of a weighted sum and the details of each row of `scores` in its rollout.
+
+    If a row could not be scored, the reason is stored in the rollout's details under "unjudged".
+    """
     parts = {name: part.tolist() for name, part in scores.parts.items()}
     reasons = {**scores.unjudged, **scores.lost}
     for row, (rollout, reward) in enumerate(zip(rollouts, scores.rewards.tolist(), strict=True)):

@@ -28,7 +28,10 @@ class Scores:
     parts: dict[str, torch.Tensor] = field(default_factory=dict)
 
     def notes(self) -> list[dict[str, str | dict]]:
-        """Return a dict for each response with its entries of `lost`, `unjudged` and `details`, if it has any."""
+        """Return one dict per response with what is known about it besides its reward.
+
+        The optional keys are "lost" (why scoring failed for now), "unjudged" (why it cannot be scored) and "details".
+        """
         given: dict[str, Mapping] = {
             "lost": self.lost,
             "unjudged": self.unjudged,
@@ -51,7 +54,11 @@ class Scores:
 
     @classmethod
     def of(cls, rewards: torch.Tensor, notes: Sequence[Mapping]) -> "Scores":
-        """Build `Scores` from rewards [B] and a dict per response with the optional keys lost, unjudged and details."""
+        """Build `Scores` from rewards [B] and one dict of notes per response.
+
+        A note's optional keys are "lost" (why scoring failed for now), "unjudged" (why the response cannot be scored)
+        and "details".
+        """
         lost, unjudged = (
             {row: note[name] for row, note in enumerate(notes) if name in note} for name in ("lost", "unjudged")
         )

@@ -60,9 +60,10 @@ def _inline(answer: Message, turns: Sequence[Message] | None, has_tag: bool) -> 
 
 
 def with_reasoning(response: str, has_tag: bool = True) -> str:
-    """Return an entry of `responses` with its reasoning, in tags, before the answer.
+    """Return a response's full text: its reasoning, in tags such as `<think>`, followed by its answer.
 
-    `has_tag` says whether to include an opening tag that the prompt wrote.
+    A response without reasoning is returned unchanged. `has_tag` says whether to include an opening tag that the prompt
+    wrote.
     """
     if not isinstance(response, Answer):
         return response
@@ -70,12 +71,12 @@ def with_reasoning(response: str, has_tag: bool = True) -> str:
 
 
 def opening_tag_of(response: str) -> str:
-    """Return the reasoning tag that the prompt wrote for an entry of `responses`; empty if there is none."""
+    """Return the opening reasoning tag, such as `<think>`, that the prompt wrote for this response; "" if none."""
     return response.opening_tag if isinstance(response, Answer) else ""
 
 
 def as_sent(response: str) -> str:
-    """Return an entry of `responses` as its model, server or file gave it, with any reasoning that was in the text."""
+    """Return a response's text as its model, server or file gave it, including any reasoning that was in that text."""
     return response.sent if isinstance(response, Answer) else response
 
 
@@ -101,7 +102,7 @@ def _response_of(response: Completion) -> str:
 
 
 def with_parsed_turns(response: str, turns: Sequence[Mapping], call_parsing: str | None = None) -> str:
-    """Attach the results of a tool parser to an entry of `responses`, and return the entry; see `ChatText`.
+    """Return a response's text with a tool parser's results attached: the parsed `turns` and the parser's status.
 
     A `ChatText` is changed in place, and a plain string is wrapped in one. Without any result, nothing changes.
     """
@@ -112,7 +113,7 @@ def with_parsed_turns(response: str, turns: Sequence[Mapping], call_parsing: str
 
 
 def assistant_turns(response: str) -> list[Mapping]:
-    """Return the assistant's messages in an entry of `responses`, with their tool calls under `tool_calls`."""
+    """Return the assistant's messages in a response, with their tool calls under `tool_calls`."""
     text = completion(response)
     return [each for each in text.parsed or text.messages if each["role"] == "assistant"]
 
