@@ -37,7 +37,7 @@ def attributes_used(function: object) -> frozenset[str]:
 
 
 def methods_calling(kind: type, name: str) -> frozenset[str]:
-    """Return `name` and the names of the methods and properties of `kind` that call it without arguments.
+    """Return `name`, and the names of the methods and properties of `kind` that call method `name` without arguments.
 
     Indirect calls count too. Each name that is found is listed in both forms, "method" and "method(...)", because
     `attributes_used` writes the latter for a call with arguments.

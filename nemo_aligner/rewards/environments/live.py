@@ -69,7 +69,10 @@ class EnvironmentServer:
         self._socket.listen()
 
     def serve_until(self, connection: Connection) -> None:
-        """Answer queries until `connection` is readable, then close."""
+        """Answer a reward function's queries about the environment until `connection` is readable.
+
+        The server's own socket is then closed.
+        """
         with self._socket:
             while connection not in wait([connection, self._socket]):
                 with contextlib.suppress(EOFError, OSError), _connection(self._socket.accept()[0]) as client:
@@ -132,9 +135,11 @@ class LiveLink:
         self._unchanged: dict[str, bytes | None] = {}  # pickled again here, as a copy's pickle may differ
 
     def request(self, index: int, operation: str, /, *arguments: object, **keywords: object) -> Any:
-        """Apply one of `_OPERATIONS` to the remote object at `index`, and return the result as a copy or a proxy.
+        """Run a named operation, such as "__getattr__" or "__call__", on object `index` in the environment's process.
 
-        An exception of the operation is raised here. EnvironmentGone is raised if the environment no longer runs.
+        The result is returned as a copy or a proxy. Attribute changes are exchanged with the local mirror of the
+        environment if the operation can affect them. An exception of the operation is raised here. EnvironmentGone is
+        raised if the environment no longer runs.
         """
         mirror = (
             self._mirror() if index == ENVIRONMENT or operation in ("__call__", "__setattr__", "__setitem__") else None

@@ -28,7 +28,9 @@ def detached_copy(kind: type, attributes: Mapping[str, object], left_out: Collec
 
 
 def mirror(kind: type, address: str) -> Any:
-    """Return an instance of `kind` whose attributes are kept in step with those of the environment at `address`.
+    """Return an instance of `kind` that stands for the live environment whose process listens at `address`.
+
+    Its attributes are kept in step with the environment's, and its methods run in the environment's process.
 
     Raises:
         EnvironmentGone: if the environment no longer runs.

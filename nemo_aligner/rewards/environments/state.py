@@ -53,14 +53,18 @@ class EnvironmentState:
         return getattr(self.restored(), name)
 
     def restored(self) -> Any:
-        """Return an object of the user's class with the attributes of the snapshot."""
+        """Return an instance of the user's environment class with this snapshot's attributes."""
         kind = self._class()  # first, as unpickling needs the user's modules
         return detached_copy(
             kind, {name: pickle.loads(value) for name, value in self.attributes.items()}, self.left_out
         )
 
     def for_reward(self) -> Any:
-        """Return the object that a reward function gets: a mirror of the live environment, or else a restored copy."""
+        """Return the environment object that a reward function gets for this episode.
+
+        It forwards calls to the environment's process if that is kept alive. Otherwise it is a copy that is rebuilt
+        from the saved attributes.
+        """
         if self.live_address is None:
             return self.restored()
         kind = self._class()

@@ -29,10 +29,10 @@ def environment_as_plain(environment: EnvironmentState | Failure | None) -> Plai
 
 
 def can_be_restored(plain: Plain, source: Source | None) -> bool:
-    """Return whether a saved episode can still be scored. If not, it has to be sampled again.
+    """Return whether an episode's saved environment, `plain`, can be rebuilt so that the episode can be scored.
 
-    It cannot if its reward needs the live environment, which ended with the earlier process, or if an attribute is more
-    than plain data, because unpickling it could run code.
+    It cannot be rebuilt if the reward needs the live environment, which ended with the earlier process, or if an
+    attribute is more than plain data, because unpickling it could run code. The episode then has to be sampled again.
 
     Args:
         source: the environment that the current run is configured with.
