@@ -29,7 +29,10 @@ def defined_names(code: str) -> set[str]:
 
 
 def prompt_code(question: str, entry_point: str | None) -> str:
-    """Return the prompt, or its code block, that begins to define the entry point; empty if there is none."""
+    """Return the starter code in a coding prompt that defines the function `entry_point`; "" if there is none.
+
+    The starter code is one of the prompt's code blocks, or else the whole prompt.
+    """
     candidates = [question, *(block.code for block in code_blocks(question, is_finished=True)[0])]
     return next((code for code in reversed(candidates) if entry_point in defined_names(code)), "")
 
@@ -51,7 +54,10 @@ def continued(stub: str, response: str) -> str | None:
 
 
 def in_open_block(question: str, response: str) -> str | None:
-    """Return the code of a block that the prompt has opened and the response closes; None if there is no such block."""
+    """Return the Python code of a Markdown code block that the prompt opens and the response closes.
+
+    Returns None if there is no such block, or if its code does not parse.
+    """
     before, fences = _FENCE.split(question), _FENCE.findall(response)
     if len(before) % 2 or len(fences) % 2 == 0 or fences[0].strip() != "```":
         return None
@@ -99,9 +105,10 @@ def with_setup(tests: str, record: Mapping) -> str:
 
 
 def with_expected_name(code: str, tests: str, question: str) -> str:
-    """Return `code` with its last function also bound to the one undefined name that the tests call.
+    """Return a solution's `code` with an alias that gives its last function the name that the tests call.
 
-    This applies only if the prompt does not state that name, as in MBPP. Otherwise the code is returned unchanged.
+    The alias is added only if the tests call exactly one undefined name and the prompt does not state that name, as in
+    MBPP. Otherwise the code is returned unchanged.
     """
     calls = (node.func for each in statements(tests) for node in ast.walk(each) if isinstance(node, ast.Call))
     missing = {call.id for call in calls if isinstance(call, ast.Name)} - {*dir(builtins), *defined_names(code)}

@@ -28,7 +28,10 @@ def is_literal(answer: str, reference: str) -> bool:
 
 
 def ends_in_word(reference: str) -> bool:
-    """Return whether a reference answer ends in a word other than a unit, so that a mere word can compete with it."""
+    """Return whether a reference answer ends in a word that is not a unit, as "5 km north" does and "5 km" does not.
+
+    Another word in a response, such as "south", can then be a competing answer.
+    """
     last = re.search(r"(?<!\S)[^\W\d_]{2,}$", without_fonts(reference).rstrip(". "))
     return last is not None and not unit_symbol(last[0])
 
@@ -57,7 +60,10 @@ def join_literals(response: str, reference: str) -> str:
 
 
 def _is_hedged(before: str, after: str) -> bool:
-    """Return whether the sentence around an answer has a hedge, or the next sentence begins with a hedge."""
+    """Return whether an answer is hedged by a word such as "or" or "maybe", given the text before and after it.
+
+    The hedge may be anywhere in the answer's sentence, or at the start of the next sentence.
+    """
     opening, rest = sentences(f"{before}_")[-1], first_sentence(after)  # "_" stands for the answer
     return bool(HEDGE.search(f"{opening} {rest}") or HEDGE.match(after[len(rest) :].lstrip()))
 

@@ -115,9 +115,10 @@ def asserts(sentence: str, matcher: Matcher, question: str) -> bool:
 
 
 def concludes(response: str, matcher: Matcher, question: str, restates: Callable[[str], bool] | None = None) -> bool:
-    """Return whether the last sentence of a response that names an answer asserts the reference answer.
+    """Return whether a response's conclusion commits to the reference answer, which `matcher` recognizes.
 
-    Earlier sentences to which that sentence is an alternative must assert the reference answer too.
+    The conclusion is normally the last sentence that names an answer. If it only offers an alternative to earlier
+    sentences ("Or maybe 5."), those sentences must commit to the reference answer too.
 
     Args:
         restates: recognizes an earlier form of the answer, such as "n = 72/2" before "n = 36".
@@ -153,7 +154,10 @@ def concludes(response: str, matcher: Matcher, question: str, restates: Callable
 
 
 def is_tentative(sentence: str) -> bool:
-    """Return whether a sentence has a hedge other than "or", which is also common in explanations."""
+    """Return whether a sentence has a word of doubt, such as "maybe" or "might".
+
+    "or" does not count, since it is also common in explanations.
+    """
     return any(hedge[0] != "or" for hedge in HEDGE.finditer(sentence))
 
 
@@ -196,7 +200,11 @@ def _affirmed(sentence: str, question: str) -> str:
 
 
 def _is_alternative(earlier: str, later: str) -> bool:
-    """Return whether the later sentence hedges, or repeats the earlier one with another name or number."""
+    """Return whether the `later` sentence offers an alternative to the answer in the `earlier` sentence.
+
+    It does if it hedges ("or", "maybe"), or repeats the earlier sentence with another name or number. A conclusion, a
+    correction or a calculation is not an alternative.
+    """
     if THEREFORE.match(later) or CORRECTION.search(later) or re.search(r"\d.*=|^=", later):
         return False
     changed = set(re.findall(r"\d\S*", earlier)) - set(re.findall(r"\d\S*", later))

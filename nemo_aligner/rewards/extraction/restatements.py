@@ -17,7 +17,7 @@ _MAX_CHARACTERS = 200  # of an answer that can restate another
 
 
 def stated_label(answer: str) -> str | None:
-    """Return the letter of an answer that is only the label of a choice, such as "(B)"; otherwise None."""
+    """Return the letter of an answer that is only a multiple-choice label, such as "(B)"; otherwise None."""
     found = _LABEL.fullmatch(_bare(answer))
     return found[1] if found else None
 
@@ -74,7 +74,7 @@ def all_agree(
 
 
 def is_value_of(answer: str, label: str, options: Mapping[str, str]) -> bool:
-    """Return whether `answer` is the numeric value of the choice `label` and of no other choice.
+    """Return whether `answer` is a number that equals the multiple-choice option `label` and no other option.
 
     For example, 10 is the value of "$10.00" and of "10 m".
     """
