@@ -37,7 +37,7 @@ _TEXT_IN_VIEW: dict[Sees, Callable[[str], str]] = {
 
 
 def load_function(source: Source, constants: dict, completions: str = "text", sees: Sees = "auto") -> "RewardFunction":
-    """Import the reward function that `source` names, and return it together with its `Signature`.
+    """Import the reward function that `source` names, and return a callable wrapper that also has its `Signature`.
 
     If `source` names a class, one instance is created with the constants, and that instance is the function.
 
@@ -99,7 +99,7 @@ def _instance(source: Source, kind: Any, settings: dict) -> Callable:
 
 
 def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Callable | None:
-    """Wrap a function with the parameters `sample` and `item` as an OpenAI grader, or return None for a batch function.
+    """Wrap a function `f(sample, item)` as an OpenAI-format grader; return None if it scores whole batches instead.
 
     A function that reads a named field of either argument is a grader. Any other function is a batch function if it
     requires more arguments, or if a trial call with two empty lists behaves like a call on an empty batch.
@@ -157,7 +157,7 @@ def as_list(values: Any, num_rows: int) -> Sequence:
 
 
 def _settled(value: Any) -> Any:
-    """Return a function's final result: run a coroutine to its end, and collect an iterator's items into a list."""
+    """Return the final value of a reward function's result: await a coroutine, and turn an iterator into a list."""
     value = wait_for(value) if inspect.iscoroutine(value) else value
     return list(value) if isinstance(value, Iterator) else value
 
@@ -180,13 +180,13 @@ class RewardFunction(LoadedFunction):
 
     @property
     def description(self) -> str:
-        """See `Signature.description`."""
+        """The text that identifies saved rewards: the function, its constants, its code and what it sees."""
         return self.signature.description
 
     def __call__(
         self, prompts: list[str], responses: list[str], *, records: Sequence[dict] = (), **columns: Any
     ) -> Any:
-        """Call the function on a batch of B rollouts, and return its result.
+        """Call the reward function on a batch of B rollouts, and return its result.
 
         `columns` must contain the rollout columns in `signature.columns`; others are optional. Outside a training run,
         the column `step` may be missing or contain None.
@@ -194,10 +194,14 @@ class RewardFunction(LoadedFunction):
         return self._value_of(self.call, {**columns, "prompts": prompts, "responses": responses, "records": records})
 
     def call(self, columns: Mapping[str, Any], view: Sees, is_watched: bool = False) -> Any:
-        """Score a batch with the given `view` of each response, without choosing a form of the opening tag.
+        """Call the reward function on a batch, and return its values together with any metrics that it logged.
 
-        A batch function is called once. A verl-style function is called once per response. With `is_watched`, the
-        value reports whether the function has doubled the opening tag of the batch's only response.
+        A batch function is called once. A verl-style function is called once per response.
+
+        Args:
+            view: which text of each response is passed: the answer alone, or also the reasoning, with or without the
+                opening reasoning tag (`<think>`).
+            is_watched: also report whether the function puts a second opening tag before the batch's only response.
         """
         takes, num_rows, log = self.signature.parameters, len(columns["prompts"]), trl.CallLog()
         steps = columns.get("step") or [None] * num_rows
@@ -216,7 +220,7 @@ class RewardFunction(LoadedFunction):
         return log.beside(values)
 
     def _values(self, arguments: dict[str, Any], shared: dict[str, object], num_rows: int) -> Any:
-        """Call the function on the columns in `arguments`, as a batch or once per response, and return its values.
+        """Call the reward function on the columns in `arguments`, whole or once per response, and return its values.
 
         The `shared` arguments are the same for every response.
         """
@@ -231,7 +235,10 @@ class RewardFunction(LoadedFunction):
         return wait_for(self._gathered(values)) if any(map(inspect.iscoroutine, values)) else values
 
     def _arguments(self, rollouts: Mapping[str, Any], shown: list[str], steps: Sequence[int | None]) -> dict[str, Any]:
-        """Return the columns that the function takes, under its own names. `shown` replaces the responses."""
+        """Return the reward function's keyword arguments for a batch, each a list with one entry per response.
+
+        The values come from the rollouts and their dataset rows. `shown` has the texts to pass as the responses.
+        """
         signature, takes = self.signature, self.signature.parameters
         records = [signature.flat(record) for record in rollouts["records"] or [{}] * len(steps)]
         known = [

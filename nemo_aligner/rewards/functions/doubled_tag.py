@@ -19,12 +19,13 @@ _MAX_EVENTS = 100_000  # calls and returns; this limits the delay to a fraction 
 
 @contextlib.contextmanager
 def watch_for_doubled_tag(response: Answer, prompt: str, report: Callable[[], None]) -> Iterator[None]:
-    """Call `report` if, within the block, a local variable or argument has the response with a second opening tag.
+    """Call `report` if code within the block puts a second opening reasoning tag (`<think>`) before `response`.
 
-    Watching slows code down and keeps local objects alive, so a score from within the block must never be a reward.
-    It ends without a report if another thread runs, or if the function joins the prompt and the response, since any
-    part of that text may have both tags. It misses a text that goes straight to compiled code, as in
-    `pattern.match(f"<think>{x}")`, and does nothing while a profiler is running.
+    A profile function looks for such a text in local variables and arguments. Watching slows code down and keeps local
+    objects alive, so a score from within the block must never be a reward. It ends without a report if another thread
+    runs, or if the reward function joins the prompt and the response, since any part of that text may have both tags.
+    It misses a text that goes straight to compiled code, as in `pattern.match(f"<think>{x}")`, and does nothing while a
+    profiler is running.
     """
     if sys.getprofile():
         yield

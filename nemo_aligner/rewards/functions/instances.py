@@ -34,11 +34,11 @@ class FunctionWorkers(Generic[Function]):
         self._executor = ThreadPoolExecutor(len(functions), "reward", initializer)
 
     def submit(self, score: Callable[[Callable], Scores]) -> Future[Scores]:
-        """Call `score` with an idle instance, in a background thread."""
+        """Call `score` with an idle instance of the reward function in a background thread, and return its future."""
         return self._executor.submit(self._call, score)
 
     def close(self) -> None:
-        """Drop pending calls and end the processes. A function that runs in a thread finishes its current call."""
+        """Drop pending calls and end the reward's processes. A call that is running in a thread is left to finish."""
         self._executor.shutdown(wait=False, cancel_futures=True)
         for function in self.functions:
             if isinstance(function, FunctionProcess):

@@ -19,7 +19,10 @@ class _TaggedText(ChatText):
 
 
 def with_single_tag(response: str) -> str:
-    """Return a response with its reasoning, as a text where `tag + text` does not double the prompt's opening tag."""
+    """Return a response's reasoning and answer as one text, including any `<think>` tag that the prompt wrote.
+
+    If the prompt wrote that tag, the result is a `str` subclass for which `"<think>" + text` has the tag only once.
+    """
     text, tag = with_reasoning(response), opening_tag_of(response)
     if not (tag and isinstance(text, ChatText)):
         return text

@@ -24,19 +24,26 @@ class LoadedFunction:
 
     @functools.cached_property
     def tag(self) -> TagChoice | None:
-        """The guess about the opening reasoning tag; None if the function has declared its form or cannot see a tag."""
+        """The object that guesses whether the reward function expects the opening reasoning tag (`<think>`).
+
+        It is None if the user has declared that, or if the function never sees the tag.
+        """
         return TagChoice(self.signature, self.is_penalty) if self.signature.leaves_tag_open else None
 
     def keep_tag_choice_in(self, folder: Path, may_save: bool) -> None:
-        """Load the guess about the opening tag from a run's or job's folder.
+        """Load from a run's or job's folder whether the reward function expects the opening reasoning tag (`<think>`).
 
-        With `may_save`, later findings are saved there.
+        With `may_save`, later decisions about that tag are saved in the folder.
         """
         if self.tag is not None:
             self.tag.keep_in(folder, may_save)
 
     def _value_of(self, call: Call, columns: Columns) -> Any:
-        """Return the function's value for a batch. `call` scores the batch with a given view."""
+        """Score a batch through `call`, and return the reward function's result.
+
+        This chooses whether the responses include their reasoning and its opening tag (`<think>`). It may make trial
+        calls to find out, and warn if the choice is uncertain.
+        """
         if self.tag is None:
             return call(columns, self.signature.view_for(columns["records"]))
         try:
@@ -47,5 +54,5 @@ class LoadedFunction:
 
 
 def tag_choices_of(functions: Sequence[LoadedFunction]) -> list[TagChoice]:
-    """Return the `TagChoice` of each function for which it must be guessed whether it expects the opening tag."""
+    """Return the `TagChoice` of each reward function for which it must be guessed whether it expects `<think>`."""
     return [function.tag for function in functions if function.tag is not None]

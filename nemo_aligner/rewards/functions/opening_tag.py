@@ -86,25 +86,36 @@ class TagChoice:
         self._may_save, self._lock = False, threading.Lock()
 
     def keep_in(self, folder: Path, may_save: bool) -> None:
-        """Load the function's finding from a run's or job's folder. With `may_save`, write new findings there."""
+        """Load from a run's or job's folder whether the reward function expects the opening reasoning tag (`<think>`).
+
+        With `may_save`, the current decision and later ones are written to the folder.
+        """
         self._folder, self._may_save = folder, may_save
         self._load()
         self._note(self.finding)
 
     @property
     def awaits_responses(self) -> bool:
-        """Whether the made-up responses were not conclusive, so that the first real ones will be tried too."""
+        """Whether real responses are still needed to find out if the reward function expects the `<think>` tag.
+
+        That is so after a trial on made-up responses that was not conclusive.
+        """
         return self.finding in _NEED_REAL
 
     def applies_to(self, records: Sequence[Mapping]) -> bool:
-        """Return whether the function reads the reasoning of these records' responses."""
+        """Return whether it must be guessed, for these dataset rows, if the reward function expects the `<think>` tag.
+
+        That is so if the function gets the reasoning within each response, and the user has not said whether that
+        includes the tag.
+        """
         return self._signature.view_for(records) == "full"
 
     def run_trial(self, call: Call, columns: Columns) -> bool:
-        """Find out whether the function expects the opening tag by scoring made-up responses, unless that is known.
+        """Find out whether the reward function expects the opening reasoning tag (`<think>`), unless that is known.
 
-        The responses are made up for the batch's first prompt that opens the reasoning. If they fail, tie or score
-        better without the tag, the first batch with complete responses is used as well.
+        The function scores made-up responses with and without the tag, and the decision is stored. The responses are
+        made up for the batch's first prompt that opens the reasoning. If they fail, tie or score better without the
+        tag, the first batch with complete responses is used as well.
 
         Returns:
             Whether the function was called.
@@ -140,9 +151,10 @@ class TagChoice:
         return has_called
 
     def value_of(self, call: Call, columns: Columns) -> Any:
-        """Score a batch with or without the opening tag, as the function expects, and return the function's value.
+        """Score a batch, and return the reward function's result or raise its exception.
 
-        An exception of the function is raised.
+        The responses have the opening reasoning tag (`<think>`) unless the function was found to expect none. If that
+        is not known yet, trial calls are made first.
         """
         self.run_trial(call, columns)
         if self.finding is None or not self.applies_to(columns["records"]):
@@ -157,9 +169,10 @@ class TagChoice:
         return value
 
     def _trial(self, call: Call, example: Columns, tag: str) -> Finding:
-        """Score four made-up responses with and without the opening tag, and return which form the function expects.
+        """Score four made-up responses with and without the opening reasoning tag (`<think>`), and return a verdict.
 
-        They state the first text or number in the columns that the function names, with `answer` preferred.
+        The verdict says whether the reward function expects the tag. The responses' answer is the first text or number
+        in the dataset columns that the function takes, with the column `answer` preferred.
         """
         record = self._signature.flat(next(iter(example["records"]), {}))
         keys = sorted(self._signature.parameters.keys, key=lambda key: key != "answer")
@@ -170,9 +183,11 @@ class TagChoice:
         return self._tried(call, [{**example, "responses": [each]} for each in made_up])
 
     def _tried(self, call: Call, examples: Sequence[Columns]) -> Finding:
-        """Compare the scores of `examples` with and without the tag, watch for a doubled tag, and return the finding.
+        """Return a verdict on whether the reward function expects the opening reasoning tag (`<think>`).
 
-        If the function doubles the tag, the finding is "adds", or "unclear" if the scores say that it needs the tag.
+        Each example is scored with and without the tag, and the verdict follows from the scores. But if the function is
+        seen to prepend a second tag itself, the verdict is "adds", or "unclear" if the scores say that it needs the
+        tag.
         """
         values = []
 
@@ -186,7 +201,11 @@ class TagChoice:
         return finding
 
     def _compared(self, call: Call, examples: Sequence[Columns]) -> Finding:
-        """Score batches of one response each with and without the tag, and return the finding from the best scores."""
+        """Score each example with and without the opening reasoning tag (`<think>`), and compare the best scores.
+
+        Returns "with" or "likely_without" for the variant that the reward function prefers, "tied" for equal scores,
+        "zeros" if the responses fail either way or the function's service is down, and otherwise "unclear".
+        """
         tagged = [example["responses"][0] for example in examples]
         # A word takes the place of the tag, so that a reward for the length prefers neither form.
         untagged = [_extended(each, " " + "x" * (len(each.opening_tag) - 1)) for each in tagged]
@@ -208,11 +227,12 @@ class TagChoice:
         return "zeros"
 
     def _value_while_open(self, call: Call, columns: Columns) -> Any:
-        """Return the function's value or exception for a batch while the finding is still "zeros" or "still_tied".
+        """Score a batch while it is undecided whether the reward function expects the opening tag (`<think>`).
 
-        The batch is also used to settle the finding. A function may look at the tag only once a response passes some
-        check. So the first response that scores better than the trial's is compared in both forms. After "zeros", so is
-        every batch that fails with the tag.
+        Returns the function's result, or the exception that it raised. The batch is also used to decide, since a
+        function may look at the tag only once a response passes some check. So the first response that scores better
+        than the trial's responses is scored with and without the tag. If all responses so far have failed ("zeros"), so
+        is every batch that fails with the tag.
         """
         responses, value = columns["responses"], _attempt(call, columns, "full_with_tag")
         with_tag = self._scores(value, len(responses))
@@ -239,10 +259,11 @@ class TagChoice:
         return _attempt(call, columns, "full_without_tag") if self.finding in _DROP_TAG else value
 
     def _confirmed(self, call: Call, example: Columns, response: Answer, untagged: float, tagged: float) -> Finding:
-        """Return "without" if a response's better score without the tag is real, and otherwise "unclear".
+        """Check whether a response really scores better without the opening reasoning tag (`<think>`).
 
-        That score is not real if the function merely fails to find the reasoning, as a penalty for long reasoning does
-        when it searches for `<think>...</think>`. So two things must hold:
+        `untagged` and `tagged` are its two scores. Returns "without" if the better score is real, and otherwise
+        "unclear". It is not real if the reward function merely fails to find the reasoning, as a penalty for long
+        reasoning does when it searches for `<think>...</think>`. So two things must hold:
 
         - Without the opening tag, removing the closing tag lowers the score; or it changes the score in neither form.
         - With the opening tag, no reasoning reaches that score, whether it is empty, states the answer or is longer.
@@ -260,10 +281,12 @@ class TagChoice:
         return "unclear"
 
     def _check_real_reasoning(self, call: Call, example: Columns, tagged: float) -> Finding:
-        """Return "with" if the tag lowers a response's score only once its reasoning is removed, or else "without".
+        """Use a real response to decide whether the reward function gets the opening reasoning tag (`<think>`).
 
-        Such a function checks the reasoning, and has rejected the made-up one. Without the tag it would check nothing.
-        `example` has the best response of a real batch, and `tagged` is that response's score with the tag.
+        Returns "with" if the tag lowers the response's score only once its reasoning is removed, and otherwise
+        "without". Such a function checks the reasoning, and has rejected the made-up one; without the tag it would
+        check nothing. `example` has the best response of a real batch, and `tagged` is that response's score with the
+        tag.
         """
         (response,) = example["responses"]
         score, emptied = partial(self._score, call, example), _emptied(response)
@@ -274,9 +297,10 @@ class TagChoice:
         return "without"
 
     def _score(self, call: Call, example: Columns, response: Answer, form: TagForm) -> float:
-        """Return the score of `response` to the prompt of `example`, a batch with one row.
+        """Return the reward function's score for `response` to the prompt of `example`, a batch with one row.
 
-        Raises _OutageError if the function's process or service has failed.
+        `form` says whether the response includes the opening reasoning tag. The score is negated for a penalty, and is
+        -inf if the function gives none. Raises _OutageError if the function's process or service has failed.
         """
         own = {"responses": [response], "raw_responses": [str(response.sent)], "finished": [True]}
         if _is_outage(value := _attempt(call, {**example, **own}, form)):
@@ -284,7 +308,7 @@ class TagChoice:
         return self._scores(value, 1)[0]
 
     def _scores(self, value: Any, count: int) -> list[float]:
-        """Return the `count` scores in a function's value, signed so that higher is better.
+        """Return the `count` scores in a reward function's result, negated for a penalty so that higher is better.
 
         A score that is missing or not a finite number becomes -inf.
         """
@@ -296,9 +320,9 @@ class TagChoice:
         return [self._sign * float(x) if isinstance(x, Real) and math.isfinite(x) else _NO_SCORE for x in numbers]
 
     def _report(self, tag: str) -> None:
-        """Record the tag's text, and log a note if the finding is certain.
+        """Store the text of the opening reasoning tag, and log once whether the reward function gets that tag.
 
-        `warn_of_uncertain_tags` reports the uncertain findings.
+        Nothing is logged unless the decision is certain; `warn_of_uncertain_tags` reports the other cases.
         """
         self.tag_text = tag
         if self.has_warned:
@@ -334,9 +358,10 @@ class TagChoice:
 
 
 def _attempt(call: Call, columns: Columns, form: TagForm) -> Any:
-    """Score a batch in one form of the tag, and return the function's value or the exception that it raised.
+    """Call the reward function on a batch, and return its result or the exception that it raised.
 
-    An exception may be the function's way to reject that form.
+    `form` says whether the responses include the opening reasoning tag (`<think>`). An exception may be the function's
+    way to reject that choice.
     """
     try:
         return call(columns, form)
@@ -350,7 +375,7 @@ def _is_outage(value: Any) -> bool:
 
 
 def _has_doubled(value: Any) -> bool:
-    """Return whether the value of a watched call reports that the function has doubled the opening tag."""
+    """Return whether a reward call's result has the flag that the function prepended a second `<think>` tag."""
     return isinstance(value, list) and any(isinstance(each, dict) and DOUBLES_TAG in each for each in value)
 
 
@@ -360,7 +385,7 @@ def _all_fail(scores: Sequence[float]) -> bool:
 
 
 def _is_regular(response: str) -> bool:
-    """Return whether the prompt wrote the opening tag, and the response has an answer and no opening tag of its own."""
+    """Return whether a response continues the `<think>` tag of its prompt, does not repeat it, and has an answer."""
     tag = opening_tag_of(response).strip()
     return isinstance(response, Answer) and bool(tag and response.strip()) and tag not in response.source[0].inline
 
@@ -392,7 +417,7 @@ def _unclosed(response: Answer) -> Answer:
 
 
 def _emptied(response: Answer) -> Answer:
-    """Return the response with nothing between its tags, since a penalty may count even white space."""
+    """Return a copy of a response with nothing between its reasoning tags, as a penalty may count even white space."""
     return _edited(response, lambda block: block[_end_of_reasoning(response) :].lstrip(), response.opening_tag.strip())
 
 

@@ -105,7 +105,10 @@ def read_parameters(source: Source, function: Callable, constants: Collection[st
 
 
 def takes_sample_and_item(function: Callable) -> bool:
-    """Return whether a function has the parameters of an OpenAI grader, and none that names a rollout column."""
+    """Return whether a function's first two parameters are `sample` and `item`, as in an OpenAI grader.
+
+    It is False if another parameter is named after rollout data, such as `prompts` or `completions`.
+    """
     try:
         names = [*inspect.signature(function).parameters]
     except ValueError:  # which `read_parameters` reports
@@ -116,7 +119,11 @@ def takes_sample_and_item(function: Callable) -> bool:
 def _check(
     source: Source, names: list[str], columns: Mapping[str, str], constants: Collection[str], takes_all: bool
 ) -> None:
-    """Raise ConfigError if a function with these parameter `names` cannot be called as it was meant to be."""
+    """Raise ConfigError if a reward function's parameter `names` do not fit what the trainer would pass to it.
+
+    That is so if a constant from `kwargs` is unknown or reserved, if the function takes OpenRLHF's `queries`, or if no
+    parameter gets the responses.
+    """
     if taken := [name for name in constants if name in _KNOWN_NAMES]:
         problem = f"{source.key}.kwargs sets {taken}, which the trainer passes itself"
         raise source.error(problem, "remove them from kwargs")
@@ -163,10 +170,11 @@ def _uses(function: Callable, parameter: str) -> bool:
 
 
 def _guess(named: list[Parameter], known: dict[str, str], constants: Collection[str]) -> dict[str, str]:
-    """Return the guessed rollout column of each parameter that has a singular name or is one of the first two.
+    """Guess which parameters of a reward function get the prompts and the responses; return {parameter: column}.
 
-    Only parameters that are not named after a column are guessed. Functions for other trainers get every argument by
-    name, so the position of their parameters counts only for names that begin with an underscore.
+    The guess uses singular names, such as `completion`, and then the first two positions. Parameters that are named
+    after a column are left out. TRL and verl pass every argument by name, so in their functions the position counts
+    only for names that begin with an underscore.
     """
     places: list = [parameter.name for parameter in named if parameter.kind is not Parameter.KEYWORD_ONLY][:2]
     if any(name in {**TRL_NAMES, **VERL_NAMES} for name in known):

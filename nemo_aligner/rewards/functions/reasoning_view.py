@@ -54,7 +54,9 @@ class TagMentions:
 
 
 def declared_view(source: Source, function: object) -> Sees | None:
-    """Return the view that a function's attribute `reward_sees` declares, or None if it has no such attribute.
+    """Return which part of a response a reward function asks for in its attribute `reward_sees`; None without one.
+
+    The part is the answer alone, or the reasoning too, with or without its opening tag.
 
     Raises:
         ConfigError: if the value is not one that --reward-sees takes.
@@ -68,13 +70,20 @@ def declared_view(source: Source, function: object) -> Sees | None:
 
 
 def chosen_view(setting: Sees, declared: Sees | None) -> Sees:
-    """Return the setting, or the declared view where the setting leaves the view or the opening tag undecided."""
+    """Return which part of a response a reward function gets: the answer alone, or the reasoning too.
+
+    The user's `setting` (--reward-sees) wins over the value that the function has `declared`, unless the setting is
+    automatic, or is "full" and the declaration only adds whether the opening reasoning tag is included.
+    """
     is_open = setting in UNDECIDED or (setting == "full" and declared != "answer")
     return declared if declared and is_open else setting
 
 
 def identity_suffix(view: str) -> str:
-    """Return the suffix for the description of a reward function whose view differs from its view in 0.5.0."""
+    """Return the suffix " sees=<view>" for the text that identifies a reward function's saved rewards.
+
+    `view` is the part of a response that the function gets. Callers add the suffix if that differs from version 0.5.0.
+    """
     return f" sees={view}"
 
 
@@ -85,7 +94,7 @@ def _has_tag(text: bytes) -> bool:
 
 
 def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
-    """Yield the sources to search for tags: the function's own files, and the files of the functions it imports.
+    """Yield the source files to search for `<think>` tags: a reward function's, and those of functions it imports.
 
     Source that is already in memory, and the `repr` of a partial function, are yielded as bytes.
     """

@@ -46,21 +46,21 @@ class Signature:
 
     @property
     def description(self) -> str:
-        """The text that identifies saved rewards: the function, its constant arguments, its code and its `view`."""
+        """The text that identifies saved rewards: the reward function, its constants, its code and what it sees."""
         is_as_released = self.view == self._view("auto_0.5", REASONING in self.noted_keys)
         suffix = "" if is_as_released else identity_suffix(self.view)
         return f"{self.identity} {self.code_digest}{' messages' if self.passes_messages else ''}{suffix}"
 
     @property
     def columns(self) -> set[str]:
-        """The rollout columns that the function cannot do without."""
+        """The names of the rollout data that the reward function must be given, such as "prompts" and "responses"."""
         takes = self.parameters
         needs_records = {*takes.needed_keys, *takes.keys_if_present} - {*NO_KEYS}
         return {*takes.rollout_columns.values(), *(["records"] if needs_records else [])}
 
     @property
     def record_keys(self) -> frozenset[str]:
-        """The keys of the prompts' records that the function names, or that it may read from `**kwargs`."""
+        """The dataset columns that the reward function names, or that it may read from `**kwargs`."""
         takes = self.parameters
         reads_all = (takes.uses_all or "records" in takes.named) and not self.traits.is_grader
         unnamed = (*self.optional_keys, "prompt") if reads_all else ()
@@ -69,16 +69,22 @@ class Signature:
 
     @property
     def view(self) -> Sees:
-        """The part of each response that the function gets. It is known once `note_optional_keys` has been called."""
+        """The part of each response that the reward function gets, such as "answer" or "full" (with the reasoning).
+
+        It is known once `note_optional_keys` has seen the dataset's columns.
+        """
         return self._view(self.sees, REASONING in self.noted_keys)
 
     def view_for(self, records: Iterable[Mapping]) -> Sees:
-        """Return the part of each response that the function gets in a batch with these prompt records."""
+        """Return the part of each response that the reward function gets in a batch with these dataset rows.
+
+        It is a value such as "answer" (without the reasoning) or "full" (with it).
+        """
         return self._view(self.sees, any(REASONING in record for record in records))
 
     @property
     def leaves_tag_open(self) -> bool:
-        """Whether the function may get an opening reasoning tag, and nobody has said whether it expects one."""
+        """Whether the reward function may get an opening reasoning tag, and nobody has said whether it expects one."""
         reads_tags = self.traits.reads_tags and "responses" in self.columns
         return reads_tags and self._view(self.sees, has_reasoning_column=True) == "full"
 
@@ -92,36 +98,37 @@ class Signature:
 
     @property
     def decided_sees(self) -> Sees:
-        """Return the value of `sees` that a run or job saves, which is normally the resolved `view`.
+        """The value of --reward-sees that a run or job saves: the part of each response that the reward function gets.
 
-        "auto_0.5" is kept for a function that takes `reasoning`, because that mode also decides what the argument
-        receives.
+        An automatic value is resolved, such as to "answer" or "full". Only "auto_0.5", the rule of version 0.5, is kept
+        for a function that takes `reasoning`, because that rule also decides what the argument receives.
         """
         return "auto_0.5" if self.sees == "auto_0.5" and self.takes_reasoning else self.view
 
     @property
     def takes_reasoning(self) -> bool:
-        """Return whether the function's `reasoning` parameter receives the response's reasoning.
+        """Whether the reward function has a parameter `reasoning` that receives the response's reasoning.
 
-        It does if it has no default or defaults to None. If `sees` is "auto_0.5", it does so whatever its default is.
+        The parameter must have no default or the default None. Under the rule of version 0.5 ("auto_0.5"), any default
+        will do.
         """
         return self.parameters.takes_reasoning or (self.sees == "auto_0.5" and REASONING in self.parameters.keys)
 
     @property
     def reasoning_arguments(self) -> list[str]:
-        """The arguments through which the function gets the reasoning, whatever its `view`."""
+        """The arguments other than `responses` through which the reward function gets a response's reasoning."""
         apart = [REASONING] if self.takes_reasoning and REASONING not in self.noted_keys else []
         return [*sorted(self.parameters.named & {"raw_responses", "response_tokens"}), *apart]
 
     @property
     def misses_reasoning(self) -> bool:
-        """Whether a user's function gets the answer without the reasoning, although the user did not ask for that."""
+        """Whether a user's reward function gets only the answer, though the user did not ask to hide the reasoning."""
         is_unasked = self.sees in UNDECIDED and self.view == "answer" and not self.reasoning_arguments
         is_users = not (self.traits.is_grader or self.passes_messages)
         return is_unasked and is_users and "responses" in self.parameters.named
 
     def flat(self, record: dict) -> dict:
-        """Return the columns of a record that the function can take as arguments.
+        """Return the columns of a dataset row that the reward function can take as arguments.
 
         For a verl-style function, they include the entries of the nested dict `reward_model`.
         """
@@ -130,10 +137,12 @@ class Signature:
         return {**nested, **record} if isinstance(nested, dict) else record
 
     def problem_with(self, record: dict, given: Collection[str] = OF_A_RUN) -> str | None:
-        """Return why the responses to the prompt of `record` cannot be scored, with the remedy; None if they can.
+        """Return why the reward function cannot score responses to the dataset row `record`, or None if it can.
+
+        The message includes the remedy.
 
         Args:
-            given: the names in `OF_A_RUN` and `OF_TOOLS` that the command can pass.
+            given: which of the arguments `step`, `trainer_state` and `environments` the command can pass.
         """
         keys, takes = self.flat(record).keys(), self.parameters
         for name, column in takes.guessed.items():
@@ -161,17 +170,19 @@ class Signature:
         return None
 
     def applies_to(self, record: dict) -> bool:
-        """Return whether a record has the keys that the function needs. If not, it may be meant for another reward.
+        """Return whether a dataset row has the columns that the reward function needs.
 
-        In a table with several tasks, each row has the columns of all. So for a grader, a null is a missing key.
+        If not, the row may be meant for another reward. In a table with several tasks, each row has the columns of all.
+        So for a grader, a null is a missing key.
         """
         present = {key for key, value in self.flat(record).items() if value is not None or not self.traits.is_grader}
         return {*self.parameters.needed_keys} <= {*present, *NO_KEYS}
 
     def note_optional_keys(self, record: dict) -> None:
-        """Add a prompt's keys to `noted_keys`, and those that the function takes but does not need to `optional_keys`.
+        """Remember the columns of a dataset row, and which of them the reward function takes but does not require.
 
-        Other prompts can then come without the optional keys.
+        All columns are added to `noted_keys`, and the optional ones to `optional_keys`. Other rows may lack the
+        optional ones.
         """
         self.noted_keys.update(record)
         keys, takes = user_columns(record).keys(), self.parameters
@@ -179,7 +190,7 @@ class Signature:
         self.optional_keys.update(taken - {*takes.needed_keys, *PROMPT_KEYS, "messages"})
 
     def hidden_keys(self, record: dict) -> list[str]:
-        """Return the keys of a record that the function does not see, because another argument has their name."""
+        """Return the dataset columns that the reward function cannot get, as another argument has their name."""
         others = {*self.parameters.rollout_columns, *self.parameters.constants} - {*self.parameters.keys_if_present}
         return [key for key in record if key in others and key not in PROMPT_KEYS]
 
@@ -198,10 +209,10 @@ def check_records(
         functions: the signatures, by the names that error messages use.
         records: pairs of a prompt's location, for error messages, and its record.
         has_others: there are rewards of other kinds, which apply to every prompt.
-        given: the names in `OF_A_RUN` and `OF_TOOLS` that the command can pass.
+        given: which of the arguments `step`, `trainer_state` and `environments` the command can pass.
 
     Raises:
-        ConfigError: one line with the function, the place and the fix.
+        ConfigError: one line with the function, the prompt's location and the fix.
     """
     unused: dict[str, ConfigError | None] = {}
     for where, record in records:

@@ -25,7 +25,7 @@ _UNCERTAIN = {
 
 
 def warn_of_uncertain_tags(choices: Iterable[TagChoice]) -> None:
-    """Log one warning that names the reward functions for which it is uncertain whether they expect the opening tag.
+    """Log one warning that names the reward functions for which it is uncertain whether they expect the `<think>` tag.
 
     The warning has `reward_sees` declarations to paste. Functions that an earlier warning has named are left out.
     """
