@@ -99,7 +99,7 @@ class RewardModel(Grader):
         return groups.values()
 
     def _score(self, inputs: list[Encoding]) -> list[float]:
-        """Return the chosen logit for each encoded input.
+        """Return the reward model's score for each tokenized input: the logit of the output that `label` selects.
 
         If the GPU runs out of memory, the batch is scored in two halves.
         """

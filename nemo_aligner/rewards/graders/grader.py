@@ -36,7 +36,10 @@ class Grader(Section):
         return None
 
     def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
-        """Return the texts with which a correct response may end, for `MissedAnswers`."""
+        """Return the texts with which a correct response to this dataset row may end; none by default.
+
+        They are used to warn if many responses end with such a text and still score 0.
+        """
         return []
 
     @property

@@ -45,7 +45,7 @@ class JSONMatch(Grader):
         _reference_value(record.get("answer"))
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
-        """Return a warning if the response lacks only the keys that are null in a reference of objects."""
+        """Return a warning if the response equals the reference JSON apart from omitting its null keys; else None."""
         if isinstance(answer := record.get("answer"), str) or (given := without_nulls(answer)) == answer:
             return None
         if not _has_value(after_thinking(response), given):
@@ -80,7 +80,7 @@ class ToolCalls(Grader):
         reference_calls(record)
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
-        """Return a warning if the response has scored 0 because a call could not be read."""
+        """Return a warning if the response has a tool call that cannot be parsed, which scores 0; otherwise None."""
         if tool_calls_of(response, tools_of(record)) is not None:
             return None
         return (

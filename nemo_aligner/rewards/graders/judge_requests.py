@@ -55,7 +55,8 @@ class JudgeRequests:
         """Call `judge` on the inputs concurrently, and return each result or the exception that it raised.
 
         Once a request fails for a reason other than its own content, the inputs that have not started get that same
-        exception without a call. Unless all inputs fail, "error" failures are returned as "lost"; see `_postponed`.
+        exception without a call. Unless all inputs fail, fatal failures ("error") are returned as temporary ones
+        ("lost"), so that the results that were paid for are kept.
         """
         places, of_service = asyncio.Semaphore(self._num_requests), list[RequestFailed]()
 
@@ -98,7 +99,7 @@ class JudgeRequests:
 
 
 def _postponed(value: Any) -> Any:
-    """Turn an "error" failure into a "lost" one, and return any other value unchanged.
+    """Turn a request's fatal failure ("error") into a temporary one ("lost"); return any other value unchanged.
 
     A lost response is scored when the command is started again.
     """

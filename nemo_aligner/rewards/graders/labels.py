@@ -37,7 +37,7 @@ class LabelAwareGrader(Grader):
         return LabelSet.from_entries(self.labels or ())
 
     def references(self, answer: object) -> list[str]:
-        """Return the accepted texts of a reference answer, with each value of the label set replaced by its name."""
+        """Return the accepted texts of a reference answer, with label values replaced by names (1 becomes "good")."""
         return [self.label_set.name_of_value(text) or text for text in right_answers(answer)]
 
 
@@ -89,7 +89,7 @@ class Label(LabelAwareGrader):
             )
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
-        """Return a warning if a response has scored 0 against a number that may stand for a name."""
+        """Return a warning if the response is a word but the reference label is a number without a name; else None."""
         is_number = str(value_text(_reference(record))).isdecimal()
         if is_number and not self.label_set.values and label_key(after_thinking(response)).isalpha():
             return (
@@ -134,10 +134,11 @@ def deciding_text(said: str, labels: LabelSet) -> str:
 
 
 def competes(rival: str, own: Collection[str], said: str, labels: LabelSet) -> bool:
-    """Return whether a response offers `rival` as an answer beside the labels in `own`, and not as an ordinary word.
+    """Return whether the response `said` offers the label `rival` as a second answer besides the labels in `own`.
 
-    The rival must stand alone, or in the same context as an own label. So "ham" competes in "It is spam. It is ham."
-    and in "It is spam, and also ham.", but "account" does not in "The account was charged. This is a billing issue."
+    A rival that is used as an ordinary word does not count: it must stand alone, or among the same words as a label in
+    `own`. So "ham" competes in "It is spam. It is ham." and in "It is spam, and also ham.", but "account" does not in
+    "The account was charged. This is a billing issue."
     """
     found = [each for sentence in sentences(said) for each in _contexts(sentence, labels)]
     of_own = {context for label, context in found if label in own}
@@ -171,7 +172,10 @@ def _occurrences(label: str) -> re.Pattern[str]:
 
 
 def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:
-    """Replace the labels in `own` by the word "other" wherever the response does not mean them, as in "not spam"."""
+    """Return the response `said` with "other" in place of each label in `own` that it does not mean as its answer.
+
+    Such a label is negated, as in "not spam", or is a part of a longer label.
+    """
     for label in own:
         spans = {span for named, span in labels.mentions(said) if named == label}
         # Joined words keep a label such as "card not working" from being read as a negation.
@@ -185,7 +189,7 @@ def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet
 
 
 def longer_options(references: Sequence[str], question: str) -> list[str]:
-    """Return the options in a question's list that contain a reference, if the list also offers that reference.
+    """Return the options listed in a question that extend a reference answer, if the reference is an option too.
 
     For the reference "positive" and the question "Is it negative, positive or very positive?", that is "very positive".
     """

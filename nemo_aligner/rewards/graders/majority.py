@@ -77,7 +77,7 @@ class MajorityVote(LabelAwareGrader):
         return ExactMatch.of({"normalize": True, "labels": self.labels}, "kwargs")
 
     def _vote(self, reply: Reply) -> str:
-        """Return the answer that a reply votes for; empty if no acceptable answer can be extracted from it."""
+        """Return the answer that a reply gives, as its vote in a majority vote; "" if no answer can be extracted."""
         labels, reply = self.label_set, unwrapped(reply)
         if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
             return next((label for label in named if self._exact_match.judge(reply, label)), "")
@@ -115,16 +115,17 @@ def _prompt_key(record: Mapping, prompt: str) -> str:
 
 
 def _answer_of(reply: Reply) -> str:
-    """Return the first candidate answer of a reply with which, as the reference, a grader would accept that reply.
+    """Extract and return a reply's final answer; "" if it has none or is truncated.
 
-    Returns an empty string if there is none, or if the reply is truncated.
+    The answer is the first candidate that passes this test: with the candidate as the reference answer, the math or
+    multiple-choice grader accepts the reply.
     """
     candidates = dict.fromkeys(filter(None, _candidates(reply))) if reply.is_finished else {}
     return next((each for each in candidates if _gives(reply, each)), "")
 
 
 def _candidates(reply: Reply) -> Iterator[str]:
-    """Yield a reply's possible answers: labels of choices, then the marked answer, then values from last to first."""
+    """Yield a reply's possible answers: multiple-choice letters, its explicit answer, then values, last first."""
     stated = [" ".join(plain(each).split()).strip(" .!") for each in stated_answers(reply.said)]
     unmarked = plain(reply.said).strip(" .!")
     bare = _without_lead_in(unmarked)

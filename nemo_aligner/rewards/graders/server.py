@@ -113,7 +113,10 @@ def _column(texts: Sequence[str]) -> np.ndarray:
 
 
 def _value(reward: float, note: Mapping) -> object:
-    """Convert a server's reward and its note (see `Scores.notes`) into a dict of score and details, or a `Failure`."""
+    """Convert a reward server's reply for one response into a dict of its score and details, or a `Failure`.
+
+    `note` has the details, or the reason for a temporary ("lost") or permanent ("unjudged") failure.
+    """
     if note.keys() & {"lost", "unjudged"}:
         return Failure("lost", note["lost"]) if "lost" in note else Failure("rejected", note["unjudged"])
     return {**note.get("details", {}), "score": None if np.isnan(reward) else reward}
