@@ -41,7 +41,7 @@ class Grade:
 
 
 def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:
-    """Return OpenAI's `sample` for an entry of a reward's `responses`. It has `output_json` only if the text is JSON.
+    """Build the `sample` argument of an OpenAI grader from a response. It has `output_json` only if the text is JSON.
 
     For a multi-turn episode, `output_text` is the text of the last turn, and `output_tools` has the calls of all turns.
     The JSON arguments of tool calls are formatted to match the texts in `references`.
@@ -59,9 +59,10 @@ def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def with_empty_fields(case: Case) -> Case:
-    """Return a case as OpenAI passes it without a response format, where absent values are None or an empty list.
+    """Return a grader's arguments with the fields that `sample` lacks, such as `output_json`, added as None or [].
 
-    `sample_of` leaves them out, and parses a bare number as JSON, because some graders rely on that.
+    OpenAI passes them so without a response format. An `output_json` that is neither an object nor a list becomes None
+    too. By default these fields are left out, and a bare number is parsed as JSON, because some graders rely on that.
     """
     sample, (choice,) = case.sample, case.sample["choices"]
     kept = {key: value for key, value in sample.items() if key != "output_json" or isinstance(value, dict | list)}

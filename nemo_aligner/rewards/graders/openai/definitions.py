@@ -108,7 +108,10 @@ def read_definition(grader: object, path: str = "grader") -> Definition:
 
 
 def parts_of(multi: Multi) -> dict[str, Any]:
-    """Return the unchecked parts of a multi grader by name. Some clients save them as a list. Raises ConfigError."""
+    """Return the sub-graders of a multi grader as a dict by name, without validating them.
+
+    Some clients save them as a list. Raises ConfigError if there are none, or if they lack unique names.
+    """
     parts = multi.graders
     if isinstance(parts, list) and all(isinstance(part, dict) and part.get("name") for part in parts):
         parts = by_name if len(by_name := {part["name"]: part for part in parts}) == len(parts) else None

@@ -110,7 +110,10 @@ async def check_code(code: PythonCode, items: Items, schema: str) -> list[str]:
 
 
 async def _gains_from_empty_fields(code: PythonCode, cases: Sequence[Case], grades: Sequence[Grade]) -> bool:
-    """Return whether adding OpenAI's empty fields to the sample raises any case's score above its entry in `grades`."""
+    """Return whether a Python grader scores any case higher if the fields that `sample` lacks are added as None or [].
+
+    `grades` has the results without those fields, such as `output_json`, which OpenAI always passes.
+    """
     for case, first in zip(cases, grades, strict=True):
         second = await code.run(with_empty_fields(case), is_dry_run=True)
         second_score = second.score if isinstance(second, Grade) else None

@@ -44,12 +44,15 @@ class JobFile:
 
     @property
     def calls_a_model(self) -> bool:
-        """Return whether the grader or one of its parts sends responses to a model."""
+        """Whether the grader or one of its sub-graders sends responses to a language model."""
         return any(each.get("type") in MODEL_TYPES for each in _objects(self.grader))
 
 
 def is_grader_file(target: str) -> bool:
-    """Return whether a reward is given as a file. `rewards.json` may also be the function `json` of a module."""
+    """Return whether a reward's `target` is the path of a grader file (.json, .yaml, .yml or .py).
+
+    A name such as `rewards.json` is not one if no such file exists and it can mean the function `json` of a module.
+    """
     if not target.lower().endswith(_SUFFIXES) or "://" in target:
         return False
     if Path(target).expanduser().is_file() or not re.fullmatch(r"\w+(\.\w+)+", target):

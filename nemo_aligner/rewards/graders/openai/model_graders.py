@@ -132,7 +132,7 @@ def _content(content: object) -> str:
 
 
 def _limits(definition: ModelDefinition) -> list[int]:
-    """Return the token limits to try, in ascending order up to the grader's own limit.
+    """Return the `max_tokens` values to try for a model grader's reply, ascending up to the grader's configured limit.
 
     Raises ValueError if the grader's limit is not a positive integer.
     """

@@ -30,7 +30,10 @@ class Part:
     destination = ""
 
     async def grade(self, cases: Sequence[Case]) -> Sequence[Grade | Exception]:
-        """Return a result for each case. An exception is a service's failure, which the caller may retry."""
+        """Grade each case, a response with its dataset row, and return one result per case.
+
+        A result that is an exception is a service's failure, which the caller may retry.
+        """
         raise NotImplementedError
 
 
@@ -51,13 +54,14 @@ class Plan:
 
     @property
     def logged_names(self) -> dict[str, str]:
-        """Return the key in a response's details for each part of a multi grader."""
+        """A dict from the name of each sub-grader of a multi grader to the key of its score in a response's details."""
         return {name: f"{name}_part" if name in _RESERVED else name for name in self.parts if name}
 
     def value(self, grades: Mapping[str, Grade | Exception]) -> dict[str, Any] | Exception:
-        """Combine the parts' grades into a dict with a response's score and details, as a reward function returns it.
+        """Combine the sub-graders' results for one response into a dict with its score and details.
 
-        If a part's result is an exception, which is the failure of a service, that exception is returned instead.
+        The details are each sub-grader's score and any errors. If a result is an exception, which is the failure of a
+        service, that exception is returned instead.
         """
         scores, errors = {}, dict[str, str]()
         for name, grade in grades.items():
@@ -79,10 +83,11 @@ class Plan:
         }
 
     def _total(self, scores: Mapping[str, float], failed: Collection[str]) -> float:
-        """Return the formula's value, in which each failed part has the score 0.
+        """Return a response's total score from the sub-graders' `scores`, by the multi grader's formula if it has one.
 
-        If another score of a failed part would lower the total, as in `1 - toxic`, the total is capped at 0. If any
-        part has failed and the grader has an `invalid_grade`, that is returned instead.
+        A `failed` sub-grader has the score 0. If another score for it would lower the total, as in `1 - toxic`, the
+        total is capped at 0. If any has failed and the whole grader sets `invalid_grade`, that score is returned
+        instead.
         """
         if self.formula is None:
             return scores[""]
@@ -92,7 +97,7 @@ class Plan:
         return min(total, 0.0) if failed and any(other < total for other in self._varied(scores, failed)) else total
 
     def _varied(self, scores: Mapping[str, float], failed: Collection[str]) -> Iterator[float]:
-        """Yield the totals that the formula would give if the failed parts had other scores."""
+        """Yield the totals that a multi grader's formula would give if the `failed` sub-graders had other scores."""
         assert self.formula is not None
         names = sorted(failed)[:_MOST_VARIED]
         for values in product(_OTHER_SCORES, repeat=len(names)):

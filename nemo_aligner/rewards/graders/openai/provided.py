@@ -35,7 +35,7 @@ _CORPORA = {
 
 
 def provided_imports(tree: ast.AST) -> Iterator[str]:
-    """Yield the modules that the code imports from packages that OpenAI provides.
+    """Yield the modules that a grader's code imports from the packages that OpenAI preinstalls, such as numpy.
 
     Imports within a function or a `try` block count too.
     """
@@ -47,7 +47,10 @@ def provided_imports(tree: ast.AST) -> Iterator[str]:
 
 
 def missing_requirements(tree: ast.AST) -> Iterator[str]:
-    """Yield a warning for the packages and one for the corpora that code uses, but that are not installed."""
+    """Yield a warning about the missing packages that a grader's code uses, and one about missing NLTK corpora.
+
+    Only the packages and corpora that OpenAI preinstalls for its Python graders are checked.
+    """
     modules = sorted({name.partition(".")[0] for name in provided_imports(tree)})
     packages = [_PACKAGES[name] for name in modules if importlib.util.find_spec(name) is None]
     code = ast.unparse(tree) if {"nltk", "rouge_score"} & {*modules} else ""

@@ -49,16 +49,17 @@ class PythonCode(Part):
         self.reads_empty_fields = any(key in source for key in (*EMPTY_KEYS, "tool_calls", "refusal"))
 
     async def run(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
-        """Call `grade` once on a case, and return its grade, or the exception of a temporary failure.
+        """Call the user's `grade(sample, item)` once, and return its grade, or the exception of a temporary failure.
 
         A dry run watches for missing keys. Calls with different values of `slot` may run concurrently.
         """
         raise NotImplementedError
 
     async def graded(self, case: Case, is_dry_run: bool = False, slot: int = 0) -> Grade | Exception:
-        """Call `grade` on a case, and return its grade, or the exception of a temporary failure.
+        """Call the user's `grade(sample, item)`, and return its grade, or the exception of a temporary failure.
 
-        If the code fails and may have read one of OpenAI's empty fields, it is called again with those fields added.
+        If the code fails and mentions a field that OpenAI passes even when it is empty, such as `output_json`, it is
+        called once more with those fields added as None or [].
         """
         grade = await self.run(case, is_dry_run, slot)
         if isinstance(grade, Exception) or grade.score is not None or not self.reads_empty_fields:
@@ -91,7 +92,7 @@ class SandboxedSource(PythonCode):
         self._launchers = [sandbox.Launcher(is_open, imported, variables) for _ in range(count)]
 
     async def check_loads(self) -> None:
-        """Raise ConfigError if running the source fails, or defines no `grade(sample, item)`."""
+        """Run the grader's source code, and raise ConfigError if it fails or defines no `grade(sample, item)`."""
         if error := (await self.run(None)).error:
             raise ConfigError("; ".join([error, *self.warnings]))
 

@@ -53,7 +53,7 @@ class OpenAIGrader(Grader):
 
     @functools.cached_property
     def _postponed(self) -> dict[str, dict[str, Grade | Exception]]:
-        """The finished grades, by case, of the responses that will be retried because another part has failed.
+        """The sub-graders' finished grades for the responses that will be retried because another sub-grader failed.
 
         They are kept because they may have been paid for.
         """
@@ -74,7 +74,7 @@ class OpenAIGrader(Grader):
 
     @property
     def traits(self) -> Traits:
-        """Return the base traits, extended for an OpenAI grader.
+        """The properties of this OpenAI-format grader that are sent to other processes.
 
         They include the columns that its templates read, whether it has Python code, and its model requests per
         response.
@@ -190,7 +190,7 @@ class SavedGrader(Options, OpenAIGrader):
 
     @property
     def in_words(self) -> str:
-        """Return what the grader is, and where it sends responses or runs code."""
+        """A description of the grader for the user: its type, and where it sends responses or runs code."""
         grader, parts = read_job(self.file).grader, self.plan.parts.values()
         formula = f": {one_line(grader['calculate_output'], 120)}" if self.plan.formula else ""
         words = [f"is a {grader['type']} grader{formula}"]

@@ -24,7 +24,10 @@ class Variable(NamedTuple):
     path: tuple[str | int, ...]
 
     def value_in(self, root: Mapping[str, Any]) -> Any:
-        """Return the variable's value in an item or a sample. Raises MissingVariable."""
+        """Return the value at this template variable's path in `root`, a grader's `item` or `sample`.
+
+        Raises MissingVariable if the path does not exist.
+        """
         value: Any = root
         for step in self.path:
             is_index = isinstance(value, list) and re.fullmatch(r"-?\d+", str(step))
@@ -60,7 +63,10 @@ class Template:
         self.variables = [piece for piece in self._pieces if isinstance(piece, Variable)]
 
     def fill(self, case: Case) -> str:
-        """Return the text with each variable replaced by its value in `case`, or raise MissingVariable."""
+        """Return the template's text with each `{{ variable }}` replaced by its value in `case`'s `sample` or `item`.
+
+        Raises MissingVariable if a value is missing.
+        """
         return "".join(
             piece if isinstance(piece, str) else as_text(piece.value_in(getattr(case, piece.namespace)))
             for piece in self._pieces
