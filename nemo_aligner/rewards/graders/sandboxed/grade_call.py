@@ -45,7 +45,7 @@ class GradeCall:
         self.item = _Watched(item, ["item"]) if is_dry_run else item
 
     def returned(self, value: Any) -> dict[str, Any]:
-        """Return the fields of a `Grade` for the function's result: a score if it is a finite number, else an error."""
+        """Turn the return value of a user's `grade` into a dict: a score if it is a finite number, else an error."""
         is_number = hasattr(value, "__float__") and getattr(value, "ndim", 0) == 0
         if is_number and abs(score := float(value)) < 3e38:  # the range of float32; NaN fails too
             return {"score": score}
@@ -55,7 +55,7 @@ class GradeCall:
         return {"error": f"grade returned {shown}, which is not a finite number{remedy}", "cause": cause}
 
     def raised(self, error: BaseException) -> dict[str, Any]:
-        """Return the fields of a `Grade` for the function's exception: the error, its cause and any missing key."""
+        """Turn the exception that a user's `grade` raised into a dict: the error, its cause and any missing key."""
         missing = error.path if isinstance(error, _MissingField) else []
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)][1:]
         runs_the_answer = any({"exec", "eval"} & {*frame.f_code.co_names} for frame in _own(frames))

@@ -18,9 +18,9 @@ _BLOCKED = "its source tried to {}, which the sandbox forbids; --kwargs '{{sandb
 
 
 def grade(scratch: str, readable: list[str], seconds: float, memory_mb: int, hidden_by: str) -> None:
-    """Run a grader's source on one case in the sandbox, print the fields of its `Grade` as a JSON line, and exit.
+    """Run a Python grader on one response in the sandbox, print its score or error as a JSON line, and exit.
 
-    The source and the case are read from standard input. Without a case, only the source is run.
+    The grader's source and its arguments are read from standard input. Without arguments, the source is only loaded.
 
     Args:
         scratch: the working directory, and the only folder that may be written to.
