@@ -38,7 +38,7 @@ _OWN_FUNCTION = "load it in a reward function of your own, and give that as path
 
 
 def own_class(config: Mapping[str, Any]) -> str | None:
-    """Return the classifier class that a `config.json` takes from the model's custom code, or else None."""
+    """Return the name of the custom (remote code) class that a reward model's `config.json` needs, or else None."""
     named = [str(each) for each in (config.get("auto_map") or {}).values()]
     of_transformers = f"modeling_{config.get('model_type')}"
     classifier = (config.get("auto_map") or {}).get("AutoModelForSequenceClassification")
