@@ -104,7 +104,8 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
 def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: EnvironmentPool | None) -> tuple[Example, Any]:
     """Return a data file's first training example, and its reference answer.
 
-    The answer is None if the row has none, or if the example has text that the loss covers.
+    The answer is None if the row has none, or if the example is trained on a response from the file (SFT). Also logs
+    the warnings about such responses that a real run would log.
     """
     section, settings = config.values.model, config.settings.model
     data = settings.data
@@ -127,7 +128,7 @@ def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: Environm
 
 
 def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]:
-    """Yield the lines on the model, its memory and the length of the run."""
+    """Yield the dry run's output lines on the model, the memory and disk it needs, and the run's length."""
     model, run, loop = config.values.model, Sizing.of(config.values), config.settings.trainer.rs
     yield from model_lines(request.model, num_with_norms(model), num_in_adapters(model, run.lora), run, is_exact=False)
     yield from small_pack_lines(model, run)

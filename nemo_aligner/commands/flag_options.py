@@ -14,7 +14,10 @@ from nemo_aligner.errors import ConfigError
 
 
 def with_flags(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a command that takes `context` and `flags`, so that Typer sees one option for each of its flags."""
+    """Decorate a command so that Typer sees one option for each `Flags` field that is declared for the command.
+
+    The command takes `context` and `flags`, and receives the values of these options as one `Flags` object.
+    """
     declared = [each for each in fields(Flags) if each.metadata and command.__name__ in DECLARED[each.name].commands]
 
     @functools.wraps(command)
@@ -77,7 +80,10 @@ def _check_sources(sources: list[str] | None) -> list[str] | None:
 
 
 def _take_model_from(context: typer.Context, config: Path | None) -> Path | None:
-    """Make the model of a config file the default of the first argument; in `evaluate`, make --reward optional."""
+    """Make the model that a --config file names the default of the model argument, and return `config` unchanged.
+
+    In `evaluate`, make --reward optional instead, because the file supplies the reward.
+    """
     from nemo_aligner.configuration.command_line import exit_on_config_error, read_config_file
 
     if config is not None and context.command.name == "evaluate":

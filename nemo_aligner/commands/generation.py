@@ -86,7 +86,11 @@ def _claim_released_outputs(
 
 
 def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts: Path, output: Path) -> None:
-    """Print what was written, and remove the work folder unless it is needed to retry prompts or to sample more."""
+    """Print what `generate` has written, and remove its work folder unless prompts have failed.
+
+    Raises ConfigError if no prompt got a response, or if no dataset example was selected; in the second case the folder
+    is kept for sampling more. Raises RewardError if too many prompts have failed.
+    """
     outputs, num_failed = owner.outputs, tally.outcomes["failed"]
     say(f"summary    {tally.outcomes_in_words}")
     if tally.num_responses == 0 and not num_failed:
@@ -108,7 +112,7 @@ def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts:
 
 @ending_in_one_line()
 def select(path: str, settings: OfflineSettings, output: Path) -> None:
-    """Build a dataset from a file of scored responses."""
+    """Select SFT examples or preference pairs from the scored responses in `path`, and write them to `output`."""
     if not is_first_process():
         return
     warn_of_misleading_name(output)
