@@ -17,7 +17,7 @@ LICENSE_KEYS = ("license", "license_name", "license_link")
 
 
 def facts_of_source(model: Path, adapter: Path | None = None) -> str:
-    """Return the source model's name, license and earlier training as JSON, for an archive's `SOURCE_CARD` key.
+    """Return a model's name, license and earlier training as JSON, which an archive stores for later model cards.
 
     `model` is the model's folder or file, and `adapter` is a PEFT adapter that is merged into it.
     """
@@ -33,12 +33,15 @@ def facts_of_source(model: Path, adapter: Path | None = None) -> str:
 
 
 def is_our_card(file: Path) -> bool:
-    """Return whether a file is the model card of one of our exports."""
+    """Return whether a file is a model card that megatron-rs wrote for an export."""
     return OUR_FACTS in _metadata_in(file)
 
 
 def _metadata(folder: Path) -> dict[str, Any]:
-    """Return the metadata of our card in a model's folder, or else that of its README; empty without either."""
+    """Return the YAML metadata of the model card in a model's folder; empty if there is no card.
+
+    A MODEL_CARD.md that megatron-rs wrote is preferred to README.md.
+    """
     spare = _metadata_in(folder / SPARE_CARD)
     return spare if OUR_FACTS in spare else _metadata_in(folder / CARD)
 

@@ -13,7 +13,9 @@ GLOBAL_HEAD_KEYS = {"global_head_dim": "head_dim", "num_global_key_value_heads":
 
 
 def flat_values(config: PreTrainedConfig) -> dict[str, Any]:
-    """Return all values of `config`, also under their aliases, with `rope_parameters` split into `ROPE_KEYS`.
+    """Return a transformers config as a dictionary, with each value also under its aliases.
+
+    `rope_parameters` and `per_layer_config` are also expanded to top-level keys (`ROPE_KEYS`, `GLOBAL_HEAD_KEYS`).
 
     `rope_theta` and `rope_scaling` describe the full-attention layers. `rope_scaling` is None without scaling.
     """
@@ -53,7 +55,7 @@ def derived_generation_config(config: Mapping[str, Any]) -> dict[str, Any]:
 def windows_and_rope(hf: Mapping[str, Any]) -> dict[str, Any]:
     """Return NeMo's sliding-window and RoPE settings for a model with RoPE parameters for each layer type.
 
-    `hf` is the `flat_values` of the model's config, and must have `layer_types`.
+    `hf` is the model's Hugging Face config as a dictionary from `flat_values`, and must have `layer_types`.
     """
     within = [number for number, kind in enumerate(hf["layer_types"]) if kind == "sliding_attention"]
     has_window = bool(within) and hf["sliding_window"] is not None

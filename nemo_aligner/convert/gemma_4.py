@@ -38,7 +38,7 @@ TENSORS = {
 
 
 def settings(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """Return NeMo's settings for Gemma 4 that are calculated from the config's values, not copied."""
+    """Return the NeMo settings that are calculated, not just copied, from Gemma 4's Hugging Face config `hf`."""
     has_experts = hf.get("enable_moe_block", False)
     dense_width = "shared_expert_size" if has_experts else "ffn_hidden_size"
     experts = {
@@ -79,7 +79,7 @@ def _num_unshared(hf: Mapping[str, Any]) -> int:
 
 
 def problem(hf: Mapping[str, Any]) -> tuple[str, str] | None:
-    """Return a config key whose value is not supported, with the reason; None if the config is supported."""
+    """Return a key of Gemma 4's Hugging Face config whose value is not supported, with the reason; or else None."""
     kinds, num_unshared = hf["layer_types"], _num_unshared(hf)
     if hf["use_bidirectional_attention"] == "all":
         return "use_bidirectional_attention", "only causal language models are supported"

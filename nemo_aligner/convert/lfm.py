@@ -38,7 +38,7 @@ TENSORS_3 = {
 
 
 def settings_of_2(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """Return NeMo's settings for LFM2 and LFM2.5 that are calculated from the config's values, not copied."""
+    """Return the NeMo settings that are calculated, not just copied, from an LFM2 or LFM2.5 config `hf`."""
     width = hf["intermediate_size"]
     if hf["block_auto_adjust_ff_dim"]:
         width = 2 * width // 3
@@ -49,7 +49,7 @@ def settings_of_2(hf: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def settings_of_3(hf: Mapping[str, Any]) -> dict[str, Any]:
-    """Return NeMo's settings for LFM3 that are calculated from the config's values, not copied."""
+    """Return the NeMo settings that are calculated, not just copied, from LFM3's Hugging Face config `hf`."""
     gate = dict.fromkeys(("attention_gate", "gate_per_head"), hf["use_attention_gate"])
     return {**_layers(hf), **windows_and_rope(hf), **gate, "norms": "both" if hf["use_sandwich_norm"] else "before"}
 

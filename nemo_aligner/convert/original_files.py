@@ -49,7 +49,10 @@ class OriginalFiles:
 
     @classmethod
     def in_folders(cls, model: Path | None, tokenizer: Path | None) -> "OriginalFiles":
-        """Read the files from a model's folder and a tokenizer's folder, which are usually the same; None skips one."""
+        """Read the configs and licenses from the folder `model`, and the tokenizer files from `tokenizer`.
+
+        The two folders are usually the same. A folder that is None is skipped.
+        """
         return cls(_read(model, _OF_MODEL), _read(tokenizer, _OF_TOKENIZER))
 
     def without_templates(self) -> "OriginalFiles":
@@ -58,18 +61,22 @@ class OriginalFiles:
         return OriginalFiles(self.of_model, others)
 
     def with_templates(self, change: Callable[[str], str]) -> "OriginalFiles":
-        """Return the files with each copy of each chat template changed. Files that stay equal keep their bytes."""
+        """Return a copy of the files in which `change` has been applied to the source of every chat template.
+
+        Files whose templates stay the same keep their bytes.
+        """
         changed = {name: _with_templates(name, content, change) for name, content in self.of_tokenizer.items()}
         return OriginalFiles(self.of_model, changed)
 
     def without_preamble(self) -> "OriginalFiles":
-        """Return the files with the preamble that `--with-prompt` adds removed from each chat template."""
+        """Return a copy of the files without the Jinja block that `--with-prompt` puts before a chat template."""
         return self.with_templates(lambda source: split_preamble(source)[0])
 
     def pack(self, path: Path, packed_tokenizer: Iterable[Path]) -> None:
-        """Write the files to a zip file at `path`, with a checksum of `packed_tokenizer` as its comment.
+        """Write the config, license and tokenizer files to a zip file at `path`.
 
-        `packed_tokenizer` are the archive's own files for the tokenizer that was read here.
+        `packed_tokenizer` are the files in which the .nemo archive itself stores this tokenizer. Their checksum becomes
+        the zip file's comment, so that `unpack` notices a replaced tokenizer.
         """
         with zipfile.ZipFile(path, "w") as target:
             target.comment = _checksum(packed_tokenizer)
@@ -78,7 +85,7 @@ class OriginalFiles:
 
     @classmethod
     def unpack(cls, path: Path, packed_tokenizer: Iterable[Path], where: str) -> "OriginalFiles":
-        """Read the files from the zip file at `path`.
+        """Read the original model's config, license and tokenizer files from the zip file at `path`.
 
         The tokenizer files are left out if `packed_tokenizer`, the archive's own tokenizer files, have changed since
         the zip file was written.

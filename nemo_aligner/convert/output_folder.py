@@ -25,10 +25,12 @@ def appearing_at(path: Path) -> Iterator[Path]:
 
 
 def rename_folder(folder: Path, place: Path) -> bool:
-    """Rename `folder` to `place`, and return whether the file system could. If not, `place` is an empty folder.
+    """Rename `folder` to `place`, and return whether that worked.
+
+    If the file system cannot rename folders, create `place` as an empty folder and return False.
 
     Raises:
-        OSError: with one of `TAKEN`, if anything but an empty folder is there.
+        OSError: with an errno from `TAKEN`, if anything but an empty folder is at `place`.
     """
     try:
         folder.rename(place)

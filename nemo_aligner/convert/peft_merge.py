@@ -28,9 +28,11 @@ _ROUNDING = 1e-6  # of the largest value; one optimizer step at a learning rate 
 
 
 def merge(adapter: Path, base: Path, folder: Path, expert_layout: ExpertLayout | None = None) -> None:
-    """Write the merged model to an empty `folder`, with the base model's other files unless the adapter has its own.
+    """Merge a PEFT adapter into its base model, and write the result to the empty `folder` in Hugging Face format.
 
-    It is merged and written in float32, as bf16 would round small updates away. Memory holds that one copy.
+    The tokenizer, chat template and generation config are the adapter's if it has them, or else the base model's.
+
+    The model is merged and written in float32, as bf16 would round small updates away. Memory holds that one copy.
     For `expert_layout`, see `in_peft_layout`.
 
     Raises:
@@ -89,9 +91,10 @@ def _merged_model(folder: Path, base: Path, family: Family, expert_layout: Exper
 
 
 def _add_targets_of_class_(adapter: Adapter, family: Family) -> None:
-    """Where an adapter's targets name a module as the model's files do, add its name in transformers' class.
+    """Add to the adapter's `target_modules`, in place, the names that transformers' model class has for them.
 
-    PEFT renames the adapter's tensors in that way, but not its targets.
+    Some families name a module differently in their weight files and in the class. PEFT renames the adapter's tensors
+    accordingly, but not its targets.
     """
     targets = getattr(adapter.config, "target_modules", None)
     for in_class, in_files in family.renamed.items():
@@ -101,7 +104,10 @@ def _add_targets_of_class_(adapter: Adapter, family: Family) -> None:
 
 
 def _fingerprints(model: Any) -> dict[str, torch.Tensor]:
-    """Return each weight of the language model times a fixed random vector, by name. It is far smaller than a copy."""
+    """Return a fingerprint of each language model weight, by name: its product with a fixed random vector.
+
+    Fingerprints show whether weights have changed, and are far smaller than a copy.
+    """
     return {
         name: tensor @ torch.randn(tensor.size(-1), generator=torch.Generator().manual_seed(0))
         for name, tensor in model.state_dict().items()
@@ -118,7 +124,11 @@ def _are_equal(first: Mapping[str, torch.Tensor], second: Mapping[str, torch.Ten
 
 
 def _base_model(adapter: Path, base: Path, task_type: str | None, weights: dict[str, torch.Tensor]) -> tuple[Any, dict]:
-    """Load the base model in the class whose modules the adapter names; return it and the adapter's weights for it."""
+    """Load the base model in float32, and return it with the adapter's `weights`, less any duplicates.
+
+    The names of the weights and `task_type` decide whether it is loaded as a classifier, a vision-language model or a
+    causal language model.
+    """
     config = read_model_config(str(base))
     heads = [len(tensor) for name, tensor in weights.items() if name.endswith("score.weight")]
     if task_type == "SEQ_CLS" or heads:

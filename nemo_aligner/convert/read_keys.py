@@ -29,7 +29,10 @@ def read_keys(model_type: str) -> frozenset[str]:
 
 @functools.cache
 def read_rope_keys(model_type: str) -> frozenset[str]:
-    """Return the keys within `rope_parameters` that transformers may read: every string in the code that reads them."""
+    """Return the keys within `rope_parameters` that transformers may read for a model type.
+
+    The result is a superset: every string literal in transformers' RoPE code and in the model's own source files.
+    """
     return frozenset(text for file in (_OF_ROPE, *_own_files(model_type)) for text in _strings_in(_parsed(file)))
 
 
@@ -39,7 +42,7 @@ def _own_files(model_type: str) -> list[Path]:
 
 
 def _keys_in(file: Path) -> Iterator[str]:
-    """Yield the names that a file reads from a config object, or that a config class takes from its arguments."""
+    """Yield the keys that a Python source file reads from a config object, or its config class from its arguments."""
     tree = _parsed(file)
     for node in ast.walk(tree):
         yield from _read_from(node, "config")
@@ -54,7 +57,10 @@ def _keys_in(file: Path) -> Iterator[str]:
 
 
 def _read_from(node: ast.AST, owner: str) -> Iterator[str]:
-    """Yield the name in `x.name` or `getattr(x, "name")`, if the last name in `x` contains `owner`."""
+    """Yield the attribute name that an AST node reads, if the object's name contains `owner`.
+
+    For the owner "config", both `self.config.vocab_size` and `getattr(config, "vocab_size")` yield "vocab_size".
+    """
     if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load) and _is_named(node.value, owner):
         yield node.attr
     elif isinstance(node, ast.Call) and getattr(node.func, "id", None) in _LOOKUPS and _is_named(node.args[0], owner):

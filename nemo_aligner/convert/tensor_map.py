@@ -61,7 +61,7 @@ class TensorMap:
         return names
 
     def pack(self, name: str, tensors: list[torch.Tensor]) -> torch.Tensor:
-        """Return the parameter `name`, built from its Hugging Face tensors, which are in the order of `hf_names`.
+        """Return the megatron-core parameter `name`, built from its Hugging Face tensors in the order of `hf_names`.
 
         Raises:
             ValueError: if their numbers of rows contradict the settings.
@@ -75,7 +75,7 @@ class TensorMap:
         return torch.cat(tensors)[rows.order]
 
     def unpack(self, name: str, packed: torch.Tensor) -> list[tuple[str, torch.Tensor]]:
-        """Split the parameter `name` into its Hugging Face tensors, and return their names and values.
+        """Split the megatron-core parameter `name` into its Hugging Face tensors, and return their names and values.
 
         `packed` may also be any other tensor with the parameter's first dimension.
         """
@@ -108,7 +108,11 @@ class TensorMap:
 
 
 def _attention_rows(layer: Mapping) -> _Rows:
-    """Return the row layout of the QKV projection of an `AttentionLayer` with these settings."""
+    """Return how the rows of an attention layer's fused QKV projection map to its Hugging Face tensors.
+
+    The result has each tensor's row count, and each fused row's index in their concatenation. `layer` has the layer's
+    settings.
+    """
     num_heads, num_groups, head_dim = layer["num_attention_heads"], layer["num_query_groups"], layer["kv_channels"]
     has_gate, is_per_head = layer.get("attention_gate"), layer.get("gate_per_head")
     sizes = [num_heads * head_dim, *[num_groups * head_dim] * num_projected_kv(layer)]
@@ -122,9 +126,10 @@ def _attention_rows(layer: Mapping) -> _Rows:
 
 
 def _recurrent_rows(recurrence: Mapping, is_projection: bool) -> _Rows:
-    """Return the row layout of a recurrent layer's input projection, or else of its convolution.
+    """Return how the rows of a recurrent layer's input projection or convolution map to Hugging Face's tensors.
 
-    `layers/recurrence.py` describes our order.
+    The result has each tensor's row count, and each parameter row's index in their concatenation.
+    `layers/recurrence.py` describes the parameter's row order.
     """
     num_groups, num_heads = recurrence["num_groups"], recurrence["num_heads"]
     if recurrence["kind"] == "short_conv":

@@ -11,9 +11,10 @@ _ROWS_AT_ONCE = 4096
 
 @torch.no_grad()
 def replace_if_untrained_(tables_VH: Sequence[torch.Tensor], token: int, like: int) -> bool:
-    """Copy the rows of the token `like` to `token` in place, if the output layer cannot tell `token` from unused ones.
+    """Copy the embedding rows of the token `like` to `token` in place, if `token` was never trained.
 
-    The model could otherwise not prefer the token to those others, unless it trained that layer for long.
+    A token counts as untrained if its row in the output layer is nearly zero or nearly parallel to another token's. The
+    model could then not prefer it to the other untrained tokens, unless it trained that layer for long.
 
     Args:
         tables_VH: the embedding table, and then the output layer unless it is tied.

@@ -19,10 +19,12 @@ _OF_MISSING_PARTS = re.compile(
 
 
 def restore_config(folder: Path, original: Mapping[str, bytes]) -> None:
-    """Replace the config.json that was built from an archive by the original's, if that describes the same model.
+    """Replace an export's config.json by that of the original Hugging Face model, if both describe the same model.
+
+    The new file keeps the export's architecture, dtype and pad token, and loses settings that no longer apply.
 
     Args:
-        original: see `OriginalFiles.of_model`.
+        original: the contents of the original model's config files, by file name.
     """
     built, own = json.loads((folder / CONFIG).read_bytes()), json_object(original.get(CONFIG))
     if not own or text_config(own) is not own or not _describe_one_model(own, built):
@@ -41,9 +43,10 @@ def restore_config(folder: Path, original: Mapping[str, bytes]) -> None:
 
 
 def write_generation_config(folder: Path, config: dict[str, Any], original: Mapping[str, bytes]) -> None:
-    """Write `config` as the folder's generation_config.json; if it is empty, derive one from config.json.
+    """Write `config` as the folder's generation_config.json; if `config` is empty, derive the file from config.json.
 
-    The file from `original` is written byte for byte if it has the same values as `config`.
+    `original` has the original model's files by name. Its generation config is written byte for byte if it has the same
+    values as `config`.
     """
     if config:
         _write(folder / GENERATION_CONFIG, config, original.get(GENERATION_CONFIG))
@@ -63,7 +66,7 @@ def add_end_of_turn(folder: Path, tokenizer: Any) -> None:
 
 
 def _describe_one_model(own: dict[str, Any], built: dict[str, Any]) -> bool:
-    """Return whether two config.json objects have the same family, settings, vocabulary size and kind of head.
+    """Return whether two config.json objects have the same model family, settings, vocabulary size and output head.
 
     They can differ because a run may override settings such as RoPE's base, and because an archive of a language model
     may become a reward model.

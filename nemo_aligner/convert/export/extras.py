@@ -20,13 +20,13 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 def write_extras(
     folder: Path, trained: DictConfig, prompt: SharedPrompt | None, has_chat_template: bool, archive: Path | None = None
 ) -> None:
-    """Write the model card and the Modelfile into an export that already has its configs and tokenizer.
+    """Write the model card and Ollama's Modelfile into an export, and build `prompt` into its chat template.
 
-    Adapters and reward models get no Modelfile.
+    The export must already have its configs and tokenizer. Adapters and reward models get no Modelfile.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
-        prompt: from `prompt_to_add`. It is added to the chat template.
+        prompt: the prompt of training that the chat template is to add; None leaves the template unchanged.
         archive: has the tokenizer, if the export has none.
 
     Raises:
@@ -46,7 +46,7 @@ def write_extras(
 
 
 def _tokenizer(path: Path, is_needed: bool) -> Any:
-    """Load a tokenizer in NeMo's wrapper. If that fails, raise ConfigError if it `is_needed`, or else return None."""
+    """Load a tokenizer in NeMo's wrapper. If loading fails, raise ConfigError if `is_needed`, or else return None."""
     with contextlib.suppress(*(() if is_needed else (ConfigError,))):
         return load_tokenizer(path)
     return None

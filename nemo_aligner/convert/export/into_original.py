@@ -55,17 +55,17 @@ def export_into_original(
     rounding: Rounding | None = None,
     with_prompt: bool = False,
 ) -> None:
-    """Write a copy of the `original` folder to `output_path`, with the archive's language model in place of its own.
+    """Write a copy of the Hugging Face folder `original` to `output_path`, with the archive's trained weights.
 
-    Config and processor files are copied, and the tokenizer's as in `restore_tokenizer`. Tensors keep their names and
+    Config, processor and tokenizer files are copied, and changed only where necessary. Tensors keep their names and
     dtypes, unless they are dequantized; those that training does not know, such as a vision encoder, keep their values.
     The folder appears at `output_path` once it is complete.
 
     Args:
         lora_path: an archive of adapters to merge.
-        all_stop_strings: see `add_stop_strings`.
+        all_stop_strings: write all of the run's stop strings into the generation config; see `add_stop_strings`.
         rounding: of trained weights that have a higher precision than the original's; see `export_rounding`.
-        with_prompt: see `prompt_to_add`.
+        with_prompt: make the chat template add the prompt of training.
 
     Raises:
         ConfigError: if the original is another model, in MXFP4 or a GGUF file, or as `nemo_to_hf.export`.
@@ -103,7 +103,7 @@ def export_into_original(
 
 
 def _copy_settings(original: Path, folder: Path) -> None:
-    """Copy the original's files, except the weights and the tokenizer, and update the copied config.json.
+    """Copy the files of `original` to `folder`, except weights and tokenizer, and update the copied config.json.
 
     The config loses its quantization settings, and describes RoPE in a way that transformers reads correctly; see
     `with_proportional_rope`.
@@ -122,7 +122,7 @@ def _copy_settings(original: Path, folder: Path) -> None:
 
 
 def _remove_outdated(original: Path, folder: Path, adds_prompt: bool) -> None:
-    """Delete copied files that do not apply to the new export.
+    """Delete the files that were copied from `original` to `folder` but do not apply to the new export.
 
     These are the model cards and Modelfiles that this library wrote, and the README of a model from the Hub.
 
@@ -149,7 +149,7 @@ def _write_tokenizer(original: Path, folder: Path, trained: Any, is_own_template
 def _with_tied_head(
     source: HFFolder, tensors: Iterable[tuple[str, torch.Tensor]]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the named tensors, and the embeddings again as `lm_head.weight` if the original stores that tied copy."""
+    """Yield the named tensors, and the embeddings again as `lm_head.weight` if `source` stores that tied copy."""
     (embedding,) = hf_names(EMBEDDING, source.config.family.tensors)
     has_copy = source.config.hf.tie_word_embeddings and source.place_of(_HEAD) is not None
     for name, tensor in tensors:
@@ -159,9 +159,9 @@ def _with_tied_head(
 
 
 def _place_of(source: HFFolder, name: str) -> tuple[str, Index]:
-    """Return the name of the original's stored tensor that holds the tensor `name`, and the index into it.
+    """Return the name of the tensor in the files of `source` that holds the tensor `name`, and the index into it.
 
-    Raises ConfigError if the original has no such tensor.
+    A stored tensor may fuse several, such as all experts of a layer. Raises ConfigError if `source` lacks the tensor.
     """
     if (place := source.place_of(name)) is None:
         raise ConfigError(f"--original: {source.path} is another model: it has no tensor {name}")
@@ -171,7 +171,7 @@ def _place_of(source: HFFolder, name: str) -> tuple[str, Index]:
 def _replaced(
     source: HFFolder, stored: dict[str, torch.Tensor], trained: Iterable[tuple[str, torch.Tensor]]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield every tensor of the original under its stored name, with the trained values where there are any."""
+    """Yield every tensor of the model `source` under its stored name, with the values from `trained` if it has them."""
     untouched = dict.fromkeys(stored)
 
     def place_of(name: str) -> tuple[str, Index]:

@@ -37,13 +37,13 @@ _TOOL = {
 def write_card(
     folder: Path, trained: DictConfig, added: SharedPrompt | None, tokenizer: Any, is_chat_model: bool
 ) -> None:
-    """Write the card of an export as its README, or as `SPARE_CARD` if the export has copied a README.
+    """Write an export's model card as README.md, or as MODEL_CARD.md if the folder already has a README.
 
-    It is left out if both names are taken.
+    No card is written if both names are taken.
 
     Args:
-        trained: see `training_facts`.
-        added: the prompt that the export's chat template adds, if it does.
+        trained: the config of the exported archive, or that of the adapters which are merged into it.
+        added: the prompt of training, if the export's chat template adds it.
         tokenizer: the model's, in NeMo's wrapper; None if it cannot be loaded.
     """
     adds_prompt = added is not None and bool(added.parts())
@@ -97,14 +97,20 @@ def mention_card(folder: Path) -> None:
 
 
 def _placeholders(needs: Collection[str]) -> list[dict[str, str]]:
-    """Return a chat with a placeholder for each message that a client must send."""
+    """Return an example chat for the model card, with placeholder text for each message that a client must send.
+
+    `needs` names the parts of the training prompt, such as a system message, that precede the user's message.
+    """
     turns = [("system", "THE SYSTEM MESSAGE OF TRAINING")] if SYSTEM in needs else []
     turns += [("user", "THE EXAMPLE'S QUESTION"), ("assistant", "THE EXAMPLE'S ANSWER")] if EXAMPLES in needs else []
     return [{"role": role, "content": text} for role, text in [*turns, ("user", "YOUR MESSAGE")]]
 
 
 def _tools(tokenizer: Any, needs: Collection[str]) -> dict[str, Any] | None:
-    """Return the values for the card's section on tools; None if training had none, or the template cannot take any."""
+    """Return the values for the model card's section on tool calling.
+
+    Returns None if `needs`, the parts of the training prompt, has no tools, or if the chat template cannot take tools.
+    """
     if TOOLS not in needs or not has_chat_template(tokenizer):
         return None
     try:
@@ -116,7 +122,7 @@ def _tools(tokenizer: Any, needs: Collection[str]) -> dict[str, Any] | None:
 
 
 def _generation_arguments(facts: Mapping[str, Any], adds_prompt: bool, is_chat_model: bool) -> str:
-    """Return the arguments with which the card's snippet calls a text generation pipeline, as Python code."""
+    """Return the arguments with which the model card's example calls a text generation pipeline, as Python code."""
     needs = facts.get("needs") or ()
     is_chat = is_chat_model and RAW_TEXT not in needs
     given = json.dumps(_placeholders(() if adds_prompt else needs) if is_chat else "YOUR TEXT")

@@ -44,7 +44,7 @@ _TRIM = r"""{{- define "trimmed" }}
 
 
 def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling: Mapping[str, Any]) -> None:
-    """Write an export's Ollama `Modelfile`, under the name `SPARE_MODELFILE` if the user's own file is there.
+    """Write an export's Ollama `Modelfile`, or `Modelfile.generated` if the user's own file has the first name.
 
     If Ollama cannot reproduce the chat template, log a warning and write nothing.
 
@@ -75,7 +75,7 @@ def write_modelfile(folder: Path, prompt: SharedPrompt, tokenizer: Any, sampling
 
 
 def is_our_modelfile(file: Path) -> bool:
-    """Return whether a file is the Modelfile of one of our exports, without any edit."""
+    """Return whether a file is an Ollama Modelfile that megatron-rs wrote and nobody has edited, by its checksum."""
     content = file.read_bytes() if file.is_file() else b""
     return content == _with_checksum(content.partition(b"\n")[2])
 
@@ -119,7 +119,7 @@ def _template_lines(model_type: str, prompt: SharedPrompt, tokenizer: Any) -> li
 
 
 def go_template(prompt: SharedPrompt, tokenizer: Any) -> str:
-    """Return a Go template that completes and renders a client's chat as the export's chat template does.
+    """Return the Go template with which Ollama adds `prompt` to a client's chat and renders it as in training.
 
     If the chat template refuses a chat that opens with the assistant's greeting, the Go template drops the greeting.
 
@@ -161,10 +161,11 @@ def _either(condition: str, first: str, second: str) -> str:
 
 
 def _client_chat(prompt: SharedPrompt) -> list[str]:
-    """Return Go statements that split a client's messages into `$system` and `$turns`.
+    """Return Go template statements that split a client's messages into the variables `$system` and `$turns`.
 
-    They append the schema instruction to a system message that lacks it. They remove the system message and the example
-    turns of training if the client has sent them, because the template writes those itself.
+    If `prompt` has a JSON schema, the statements append the instruction to follow it to a system message that lacks it.
+    They also remove the system message and the few-shot examples of training if the client has sent them, because the
+    template writes both itself.
     """
     lines = [
         '{{- $system := "" }}{{ $turns := .Messages }}',
@@ -191,7 +192,10 @@ def _client_chat(prompt: SharedPrompt) -> list[str]:
 
 
 def _wording(prompt: SharedPrompt) -> list[str]:
-    """Return the Go statement that wraps the first user message in the prompt's fixed text, unless it is wrapped."""
+    """Return the Go statement that puts `prompt.before` and `prompt.after` around the first user message.
+
+    The statement skips a message that has both texts already. The list is empty if the prompt has neither text.
+    """
     if not (prompt.before or prompt.after):
         return []
     has_it, worded = _has_ends("$text", prompt.before, prompt.after), f"{_go(prompt.before)} $text {_go(prompt.after)}"
@@ -225,7 +229,9 @@ class _Frames:
             raise ConfigError("the chat template changes the text of a message")
 
     def around(self, num_turns: int, is_greeted: bool = False) -> list[str]:
-        """Return the actions for the text before each of a client's turns, and for the text after the last one.
+        """Return the Go actions that write the chat template's text before each turn of a chat, and after the last.
+
+        The list has `num_turns` + 1 entries. Raises ConfigError if the chat template drops or repeats messages.
 
         Args:
             is_greeted: the first turn is the assistant's.
@@ -249,7 +255,10 @@ class _Frames:
         return _printed("$text", f" {_TEXT} " not in self._rendered(self._prompt.system, texts))
 
     def _rendered(self, system: str | None, texts: list[str], is_greeted: bool = False) -> str:
-        """Return the rendered chat of the system message, the examples, and these turns of user and assistant."""
+        """Render a chat of `system`, the few-shot examples, and `texts` as alternating user and assistant turns.
+
+        With `is_greeted`, the assistant's turn comes first. A leading BOS token is removed from the returned text.
+        """
         turns = [{"role": _ALTERNATING[at % 2], "content": text} for at, text in enumerate(texts, is_greeted)]
         chat = [*([] if system is None else [{"role": "system", "content": system}]), *self._prompt.examples, *turns]
         try:
@@ -259,5 +268,5 @@ class _Frames:
 
 
 def _printed(expression: str, is_trimmed: bool = False) -> str:
-    """Return the Go action that writes the text of an expression."""
+    """Return the Go template action that writes an expression's text, without outer whitespace if `is_trimmed`."""
     return "{{ " + f"{_TRIMMED} " * is_trimmed + expression + " }}"

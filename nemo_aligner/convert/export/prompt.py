@@ -25,9 +25,9 @@ VLLM_WITHOUT_THINKING = """--default-chat-template-kwargs '{"enable_thinking": f
 
 
 def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
-    """Return the prompt that an export's chat template is to add, or None.
+    """Return the prompt of training that an export's chat template is to add to each chat, or None for no addition.
 
-    A copy of an export that adds a prompt keeps it, even without the flag.
+    A model that was converted from an export made with `--with-prompt` keeps that prompt, even without the flag.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
@@ -47,9 +47,10 @@ def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
 
 
 def fitted_to(prompt: SharedPrompt, tokenizer: Any) -> SharedPrompt:
-    """Return the prompt with `merges_system` and `begin_token` set to fit a tokenizer's chat template.
+    """Return a copy of the prompt that is adapted to the chat template of `tokenizer`, which is in NeMo's wrapper.
 
-    The tokenizer is in NeMo's wrapper.
+    `merges_system` is set if the template takes no system message, and `begin_token` is set to the BOS token, if any,
+    that comes before the rendered chat.
     """
     if not has_chat_template(tokenizer):
         return prompt
@@ -59,7 +60,9 @@ def fitted_to(prompt: SharedPrompt, tokenizer: Any) -> SharedPrompt:
 
 
 def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
-    """Raise ConfigError unless a chat template that adds `prompt` gives the token ids of training in transformers.
+    """Raise ConfigError unless `prompt`, once built into the chat template, gives the same token ids as in training.
+
+    The new template is rendered by transformers, as it is for the user of an export.
 
     Args:
         prompt: from `fitted_to` with this tokenizer, which is in NeMo's wrapper and has the plain template.
@@ -104,7 +107,10 @@ def add_prompt(folder: Path, prompt: SharedPrompt, tokenizer: Any) -> None:
 
 
 def warn_of_removal(output: Path) -> None:
-    """Warn if the export in `output` adds a prompt, which a new export without `--with-prompt` is about to remove."""
+    """Warn if `output` holds an export whose chat template adds the prompt of training.
+
+    Call it before that export is replaced by one without `--with-prompt`.
+    """
     templates = OriginalFiles.in_folders(None, output if output.is_dir() else None)
     if any(PREAMBLE_MARK.encode() in content for content in templates.of_tokenizer.values()):
         log.warning(
@@ -114,9 +120,10 @@ def warn_of_removal(output: Path) -> None:
 
 
 def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
-    """Yield terminal lines that say what the export's chat template adds, or else what a client must send.
+    """Yield terminal lines that say which parts of the training prompt an export adds, or a client must send.
 
-    Yields nothing if `prompt` is None, or if `is_added` is false and a client needs to send only its own message.
+    `is_added` is whether the export's chat template adds `prompt`. If the prompt turns thinking off, the lines also
+    name the flag that vLLM needs. Yields nothing if `prompt` is None, or if there is nothing to say.
     """
     if prompt is None:
         return

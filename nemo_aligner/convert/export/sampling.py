@@ -23,7 +23,9 @@ _OF_ALL_READERS = ("do_sample", "temperature", "top_k", "top_p", "repetition_pen
 
 
 def validation_sampling(trained: DictConfig) -> dict[str, Any] | None:
-    """Return the arguments with which transformers samples as a run's validation did; None if that sampled nothing.
+    """Return the arguments for transformers' `generate` that reproduce the sampling of a run's validation.
+
+    Returns None if the run's validation sampled no responses.
 
     Args:
         trained: the model config of the archive that the run wrote.
@@ -38,7 +40,8 @@ def validation_sampling(trained: DictConfig) -> dict[str, Any] | None:
 def suggested_sampling(trained: DictConfig) -> dict[str, Any]:
     """Return the sampling arguments to suggest for a trained model, by their names in transformers.
 
-    They are greedy for a classifier, and otherwise those of the run's validation; empty if that sampled nothing.
+    A model that was trained only with the `label` reward gets greedy decoding. Any other gets the arguments of its
+    run's validation, or `{}` if that validation sampled no responses.
     """
     return {"do_sample": False} if _is_classifier(trained) else validation_sampling(trained) or {}
 

@@ -21,20 +21,23 @@ STRINGS_OF_RUN = "stop_strings_of_run"  # key of the run's own stop strings that
 
 
 def stop_strings_of(trained: DictConfig) -> list[str]:
-    """Return the stop strings of the run that wrote an archive with this model config, without the defaults."""
+    """Return the stop strings that a run sampled with, from its archive's model config, without the built-in ones."""
     given = OmegaConf.select(trained, "rs.sampling_params.end_strings") or ()
     return [unprotected(text) for text in given if text not in ("", END_OF_DOCUMENT, ANY_START)]
 
 
 def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any, with_all: bool = False) -> None:
-    """Update a Hugging Face folder's generation config so that the model stops where its last run did.
+    """Add the stop strings of the model's last training run to the generation config in a Hugging Face folder.
+
+    They are written as EOS token ids where possible, and a warning names the stop strings that these do not cover.
 
     The stop strings of earlier runs are removed.
 
     Args:
         trained: the model config of the archive that the run wrote.
         tokenizer: the folder's, from transformers.
-        with_all: also write what is not safe: `stop_strings`, and EOS tokens that have text before a stop string.
+        with_all: also write `stop_strings`, for which transformers' `generate` needs the tokenizer, and EOS tokens
+            that have text before a stop string, which vLLM and SGLang leave out of the response.
     """
     strings, file = stop_strings_of(trained), folder / "generation_config.json"
     stored = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
@@ -81,7 +84,7 @@ def _as_list(value: Any) -> list:
 
 
 def _places_in_tokens(characters: set[str], tokenizer: Any) -> dict[int, tuple[int, str]]:
-    """Map the id of each token that contains any of the characters to the first match's index and character."""
+    """Return, for each token id whose text has any of `characters`, the first such character's index and value."""
     if not characters:
         return {}
     # Each token is decoded after another, as some tokenizers drop a space at the start of a text.

@@ -44,11 +44,13 @@ def save_tokenizer(folder: Path, trained: Any) -> None:
 def restore_tokenizer(
     folder: Path, original: dict[str, bytes], trained: Any, padding: dict[str, str], is_copy: bool = False
 ) -> None:
-    """Replace the tokenizer's files in an export by the original's, where transformers then reads the same tokenizer.
+    """Replace an export's tokenizer files by the original model's, changed as needed to tokenize as `trained` does.
+
+    Logs a warning if no variant of the files makes `AutoTokenizer` match `trained`.
 
     Args:
         folder: has the model's config, and the files from `save_tokenizer`.
-        original: see `OriginalFiles.of_tokenizer`.
+        original: the contents of the original model's tokenizer files, by file name.
         trained: the tokenizer of training, from transformers, with the export's pad token.
         padding: the settings with which the export has added that token; empty if the original has one.
         is_copy: the folder has all of the original's other files, such as its processor's, and is for the same readers.
@@ -78,7 +80,7 @@ def restore_tokenizer(
 def _candidates(
     original: dict[str, bytes], saved: dict[str, bytes], trained: Any, padding: dict[str, str], is_copy: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield candidate contents of tokenizer.json and tokenizer_config.json as pairs, closest to the original first."""
+    """Yield variants of (tokenizer.json, tokenizer_config.json) for an export, closest to the original files first."""
     own, serialized = json_object(original.get(_SETTINGS)), original.get(_SERIALIZED, saved[_SERIALIZED])
     outdated = {"auto_map", *([] if is_copy else ["processor_class"])}  # they name files that an export lacks
     settings = {key: value for key, value in own.items() if key not in outdated} | padding
@@ -143,7 +145,11 @@ def _reads_as(trained: Any, files: dict[str, bytes]) -> bool:
 
 
 def _probe_texts(tokenizer: Any) -> list[str]:
-    """Return texts for comparing tokenizers: seeded random mixes of `_PIECES` and special tokens, and added tokens."""
+    """Return texts on which to compare two tokenizers.
+
+    They are seeded random mixes of special tokens and of strings that tokenizers split differently, and one text for
+    each added token.
+    """
     rng, added = random.Random(0), sorted(tokenizer.get_added_vocab())
     pieces = [*_PIECES, *tokenizer.special_tokens_map.values()]
     mixtures = ["".join(rng.choices(pieces, k=rng.randint(1, 12))) for _ in range(_NUM_TEXTS)]

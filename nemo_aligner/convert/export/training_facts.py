@@ -33,9 +33,10 @@ _MEASURES = {
 
 
 def training_facts(trained: DictConfig) -> dict[str, Any]:
-    """Return the facts about the run that trained a model; empty if there is none.
+    """Return the facts about a model's training that its model card shows; empty if no training is recorded.
 
-    The keys are `method`, `scores`, `sampling` and `needs`; and where they apply, `reward` and `enable_thinking`.
+    The keys are `method`, `scores`, `sampling` and `needs` (the parts of the training prompt, such as a system
+    message); and where they apply, `reward` and `enable_thinking`.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
@@ -66,7 +67,7 @@ def _method(trained: DictConfig) -> str:
 
 
 def _reward(trained: DictConfig) -> str | None:
-    """Return what the run's reward measures; None if no part of it is a built-in grader."""
+    """Return a description of the run's reward for the model card; None if no part of it is a built-in grader."""
     sections = [*filter(None, (value_at(trained, "rs.rewards") or {}).values())] or [
         value_at(trained, "rs.reward") or {}
     ]
@@ -79,7 +80,10 @@ def _reward(trained: DictConfig) -> str | None:
 
 
 def _term(section: Mapping[str, Any]) -> str:
-    """Return one reward of a weighted sum in words. A user's function is not named, as its name may reveal a path."""
+    """Describe one term of a weighted sum of rewards, given its config section, for the model card.
+
+    A user's reward function is not named, as its name may reveal a path.
+    """
     name, weight = short_name(str(section.get("target"))), section.get("weight", 1)
     what = f"`{name}` ({_MEASURES[name]})" if name in _MEASURES else "a reward of the author's"
     return what if weight == 1 else f"{weight:g} x {what}"
