@@ -39,7 +39,7 @@ class Reply:
             return None
 
     def with_calls(self, calls: Sequence[Call] | None) -> Message:
-        """Return the answer as a message with these tool calls.
+        """Return the server's reply as an assistant message that has the parsed tool calls `calls`.
 
         If `calls` is None, the reply's calls are malformed, and are appended to the content as JSON text.
         """
@@ -83,11 +83,10 @@ class ToolNames:
 
 
 def as_sent(messages: Iterable[Mapping], replies: Sequence[Reply], names: ToolNames) -> list[dict]:
-    """Return a chat's messages in the form of an API request.
+    """Return a chat's messages in the form of a Chat Completions request, with tool names replaced by their aliases.
 
-    The last assistant turns are the `replies`, which are sent back as the server sent them.
-
-    Providers sign tool calls and reasoning, and reject a turn that lacks the signature.
+    `replies` are the server's replies for the chat's last assistant turns. They are sent back as the server sent them,
+    because providers sign tool calls and reasoning, and reject a turn that lacks the signature.
     """
     sent = with_call_ids(map(dict, messages))
     places = [place for place, message in enumerate(sent) if message["role"] == "assistant"]
@@ -110,9 +109,10 @@ def _with_text_arguments(call: Mapping, names: ToolNames) -> dict:
 
 
 def _echo(message: Mapping[str, Any], own_ids: Sequence[str]) -> tuple[dict, dict[str, str]]:
-    """Return the server's message without its empty fields, and a map from our tool call ids to the ids in it.
+    """Return a server's assistant message as it is sent back in the next request, and a map of tool call ids.
 
-    Our ids replace the server's where those are missing or repeated.
+    The message loses its empty fields. The map leads from `own_ids`, which this library gave the calls, to the ids in
+    the message. Where the server's id is missing or repeated, the one from `own_ids` is used.
     """
     echo = {"role": "assistant", "content": ""} | {key: value for key, value in message.items() if value}
     calls, ids = [], dict[str, str]()

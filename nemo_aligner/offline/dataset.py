@@ -76,7 +76,7 @@ class Tally:
         return responses
 
     def add_outcome(self, rollouts: Sequence[Rollout], is_written: bool, has_accepted: bool = False) -> None:
-        """Count one prompt under its outcome, which is one of `OUTCOMES`.
+        """Count one prompt under its outcome, such as written, unsolved, truncated or failed (see `OUTCOMES`).
 
         A prompt has failed if any request that it needed has failed, even if other responses to it are written.
         """
@@ -131,11 +131,13 @@ def write_dataset(
     *,
     file_row: Callable[[int], int] = int,
 ) -> Tally:
-    """Write all responses to `rollouts`, and the selected examples, without duplicates, to `dataset`.
+    """Write all responses to `rollouts` and the selected examples to `dataset`, and return the counts.
+
+    Duplicate examples are written once. A path that is None is skipped.
 
     Args:
         groups: the rollouts of each prompt.
-        failed: lists the prompts that failed or were left out.
+        failed: the file in which to list the prompts that failed or were left out.
         file_row: converts a prompt's index to its row in the prompt file.
     """
     tally = Tally()

@@ -86,18 +86,18 @@ class Endpoint:
         self.begin_pass()
 
     def resume(self, num_tokens: int, has_responses: bool) -> None:
-        """Record how many tokens the earlier starts of the job have used, and whether they got any response."""
+        """Record how many tokens the earlier launches of this job have used, and whether they got any response."""
         self._earlier_tokens, self._has_responses = num_tokens, has_responses
 
     def begin_pass(self) -> None:
-        """Forget which prompts have failed."""
+        """Reset the record of failed prompts and server errors, before a new pass over the prompts."""
         self._failures: dict[int, list[Failure]] = {}
         self.had_server_errors = False
 
     def status(self, num_done: int, num_prompts: int) -> str:
         """Return the end of the progress line: the number of failed prompts, and the tokens used and projected.
 
-        `num_done` is the number of finished prompts outside the current chunk.
+        `num_done` is the number of finished prompts, apart from those in the chunk that is being sampled.
         """
         parts, used = [f"{len(self._failures):,} prompts failed"] if self._failures else [], self._num_tokens
         num_done += 0 if self._stream is None else self._stream.num_finished_prompts
@@ -208,7 +208,10 @@ class Endpoint:
         return result
 
     def _stop(self, reason: str) -> SamplingStopped:
-        """Wake the requests that wait for a retry, and return the exception to raise, with the first reason given."""
+        """Mark the job as stopped, and return the `SamplingStopped` exception for the caller to raise.
+
+        Requests that wait for a retry are woken. If this is called several times, the first reason is kept.
+        """
         self._stopped.set()
         self._reason_to_stop = self._reason_to_stop or reason
         return SamplingStopped(self._reason_to_stop)

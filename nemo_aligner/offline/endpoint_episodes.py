@@ -38,7 +38,10 @@ class AsyncEnvironments:
         self._unscored: dict[int, Rollout] = {}  # finished, but still holding an environment
 
     async def ask(self, method: Callable[..., None], episode: int, *arguments: object) -> Any:
-        """Call one of the pool's methods for an episode, and return its result once `deliver` has passed it on."""
+        """Call a method of the environment pool for an episode, and await and return its result.
+
+        The result arrives only when `deliver` is called.
+        """
         future = self._waiting[episode] = asyncio.get_running_loop().create_future()
         method(episode, *arguments)
         return await future
@@ -48,9 +51,9 @@ class AsyncEnvironments:
             self._waiting.pop(episode).set_result(result)
 
     async def end(self, episode: int, rollout: Rollout) -> Any:
-        """End an episode, and return its environment's state for the rewards, or a `Failure`.
+        """End an episode, and return its environment's state for the reward functions, or a `Failure`.
 
-        If rewards may query the environment, it is kept until the rollout is scored.
+        If reward functions may query the environment, the environment is kept until the rollout is scored.
         """
         state = await self.ask(self.pool.end, episode)
         if self.pool.keep_alive and not isinstance(state, Failure):
@@ -58,7 +61,10 @@ class AsyncEnvironments:
         return state
 
     def capacity(self, needs: Mapping[Prompt, Need]) -> int:
-        """Free the environments of scored and surplus episodes, and return how many episodes can run at once."""
+        """Free the environments of ended episodes that are scored or no longer needed, and return the capacity.
+
+        The capacity is how many episodes can run at once: the pool's size, less the environments kept for scoring.
+        """
         for episode, rollout in list(self._unscored.items()):
             need = needs.get(rollout.prompt)
             if rollout.reward is not None or need is None or not need.includes(rollout.number):

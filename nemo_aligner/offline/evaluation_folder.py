@@ -50,7 +50,10 @@ class EvaluationFolder:
             owner.claim_output(path)
 
     def checked(self, job: Job, sampled: Collection[str]) -> Path:
-        """Return the folder. Raises ConfigError if its saved responses of the `sampled` models used other settings."""
+        """Return the evaluation's output folder, after checking that its unfinished work can be resumed.
+
+        Raises ConfigError if the saved responses of a model in `sampled` were sampled with other settings than `job`'s.
+        """
         for name in sampled:
             job.check(self.models[name], self.work_of(name))
         return self.folder
@@ -59,10 +62,11 @@ class EvaluationFolder:
         return self.folder / WORK / responses_file(self.folder, name).stem
 
     def file(self, name: str) -> Path:
-        """Return the path for a model's responses. The first call also writes the notes, if they have changed.
+        """Return the path of the file for the responses of the model `name`.
 
-        In that case, it removes the models' files and the report, which the new notes do not describe. They are written
-        again from the saved work or from their sources.
+        The first call also writes the notes file, which records the models and how their responses are made, if its
+        content has changed. In that case it first removes the models' response files and the HTML report, which are
+        outdated. They are written again from the saved work or from their sources.
         """
         if not self._has_notes and read_notes(self.folder) != {"models": {**self.models}, **self.notes}:
             for path in self._files(self.models):
@@ -76,7 +80,7 @@ class EvaluationFolder:
         return responses_file(self.folder, name)
 
     def remove_work(self, sampled: Collection[str]) -> None:
-        """Delete the saved work of the finished `sampled` models, and the `WORK` folder if it has no other model's.
+        """Delete the work folders of the finished `sampled` models, and their parent if it has no other model's.
 
         The work of models that only an earlier command named is kept.
         """

@@ -18,7 +18,9 @@ def sampling_failed(rollout: Rollout) -> bool:
 
 
 def mark_failed_scoring(rollout: Rollout, is_lost: bool) -> None:
-    """Set `SCORING_FAILED` in a rollout's details if a crash, a timeout or a service has left it without a reward.
+    """Set `SCORING_FAILED` in a rollout's details if it has no reward because scoring failed.
+
+    That is so if `is_lost`, which means a crash or a timeout, or if a judge's request failed or gave no rating.
 
     A response that the reward function itself chose not to score is not marked.
     """
@@ -30,7 +32,7 @@ def mark_failed_scoring(rollout: Rollout, is_lost: bool) -> None:
 def failure_of(rollouts: Iterable[Rollout]) -> str | None:
     """Return the reason of the first sampling or scoring failure among a prompt's rollouts; None if there is none.
 
-    The reason is a phrase that continues "3 of 10 prompts".
+    The reason is worded to follow a count of prompts, as in "3 of 10 prompts had requests that the server rejected".
     """
     for rollout in rollouts:
         if sampling_failed(rollout):
@@ -41,7 +43,7 @@ def failure_of(rollouts: Iterable[Rollout]) -> str | None:
 
 
 def scoring_failure(reason: object) -> str:
-    """Return a phrase that continues "3 of 10 prompts" and says that the reward function failed for this reason.
+    """Return the phrase "had responses on which the reward function <reason>", to follow a count of prompts.
 
     `reason` is the value of `SCORING_FAILED` in a rollout's details.
     """
@@ -49,12 +51,18 @@ def scoring_failure(reason: object) -> str:
 
 
 def plain_reason(reason: str) -> str:
-    """Return the reason for a single prompt, by removing the lead-in from a phrase that continues "3 of 10 prompts"."""
+    """Return a failure's bare reason, without a lead-in such as "had requests that the server rejected: ".
+
+    Such lead-ins are worded for a count of prompts, and do not fit the entry of a single prompt.
+    """
     return reason.removeprefix(SAMPLING_FAILED).removeprefix(_OF_REWARD).replace("are left out: they are ", "", 1)
 
 
 def report_failures(num_failed: int, total: int, unit: str, retry: str) -> None:
-    """Warn of failures, or raise RewardError if there are more than `TOLERATED_SHARE`. `retry` tells the remedy."""
+    """Warn that `num_failed` of `total` items have failed, or raise RewardError if that is more than 1 %.
+
+    Does nothing without failures. In the message, `unit` names the items and `retry` says how to retry them.
+    """
     message = f"{num_failed:,} of {total:,} {unit} failed; {retry}"
     if num_failed > TOLERATED_SHARE * total:
         raise RewardError(message)

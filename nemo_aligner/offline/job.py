@@ -67,7 +67,7 @@ class Job(contextlib.ExitStack):
     Args:
         models: all models that will be sampled from. They, the prompts and the user's code are checked before any model
             is loaded.
-        rules: the settings that the job keeps from its first start, if it is resumed.
+        rules: the settings that the job keeps from its first launch, if it is resumed.
         folder: the job's work folder, which all hosts must share; None if only the first process knows it yet.
 
     Attributes:
@@ -143,7 +143,10 @@ class Job(contextlib.ExitStack):
             say(line)
 
     def _resolve_threshold(self) -> None:
-        """Check the reward name in `--min-reward`, and drop the name if the reward has no named parts."""
+        """Check the name in `--min-reward NAME=VALUE`, and drop it from the settings if the reward has no parts.
+
+        Raises ConfigError if no reward function has that name.
+        """
         # Whether the environment adds a reward is known only once the rewards have started.
         selection, names = self.settings.selection, self.rewards.functions
         if selection.threshold_on not in (None, *names):
@@ -169,7 +172,10 @@ class Job(contextlib.ExitStack):
                 try_function(f"--reward {name}", function, self.prompts.with_places(), step=None, begun=begun)
 
     def _join(self, signatures: Signatures | None) -> Signatures:
-        """Connect the job's processes, share the first one's parallel layouts, and return its reward signatures."""
+        """Connect the job's processes, and return the first process's reward function signatures on each of them.
+
+        Each process also receives the tensor- and pipeline-parallel sizes that the first has planned for the models.
+        """
         with long_lived_objects():
             from nemo_aligner.offline.local_model import join_job
 
@@ -232,7 +238,7 @@ class Job(contextlib.ExitStack):
                 self._show_reward(any(model_may_reason(each, first, self.settings.form) for each in tokenizers))
 
     def _layout(self, model: str) -> tuple[int, int]:
-        """Return a local model's tensor- and pipeline-parallel sizes, leaving GPU memory for this process's rewards."""
+        """Return a local model's tensor- and pipeline-parallel sizes, leaving GPU memory for reward models."""
         from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
         from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes, used_by_others
         from nemo_aligner.offline.layout import parallel_sizes
@@ -248,14 +254,18 @@ class Job(contextlib.ExitStack):
         return parallel_sizes(config, settings.resources, max_length, longest, reserved, settings.precision)
 
     def check(self, model: str, folder: Path) -> None:
-        """Raise ConfigError if the work folder has responses of another job. For the first process only."""
+        """Raise ConfigError if the work folder has responses from another model, other prompts or other settings.
+
+        Call it on the first process only.
+        """
         work = self._work(folder)
         work.check(self._sampled_with(model, work))
 
     def sampler(self, model: str, folder: Path) -> Sampler:
-        """Return the `Sampler` of one model in a work folder.
+        """Return the `Sampler` that samples and scores one model's responses, and saves them in `folder`.
 
-        For a local model, it is collective within `all_ranks`.
+        For a local model, all ranks must call this within `all_ranks`. For an endpoint, this process leaves the process
+        group and continues alone.
         """
         if is_endpoint(model):
             work_alone()
@@ -287,7 +297,10 @@ class Job(contextlib.ExitStack):
         return WorkFolder(folder, reward, selection.identity, self.tools.environment if self.tools else None, is_vote)
 
     def sample(self, model: str, sampler: Sampler) -> None:
-        """Sample and score the responses that the work folder lacks. The model is loaded only if work is pending."""
+        """Sample and score the responses that the sampler's work folder lacks.
+
+        The model is loaded only if some are missing or unscored.
+        """
         if sampler.work.has_responses:
             say(f"continues  {sampler.work.path}")
             journals = map(sampler.work.journal, sampler.pending if self.rewards.scorer and is_first_process() else ())
@@ -370,9 +383,10 @@ class Job(contextlib.ExitStack):
 
 
 def _versions_of_parts(model: str, options: ModelOptions) -> dict[str, str | None]:
-    """Return the versions of a model's base model and chat template, and its expert LoRA layout, by name.
+    """Return the versions of a model's base model and --chat-template, and its --expert-lora-layout, by name.
 
-    A value is None if there is no such part, which matches the jobs of releases that did not store it.
+    A resumed job compares them with the saved values. A value is None if the model has no base model or the flag is not
+    given, which also matches the jobs of releases that did not store the value.
     """
     base = base_of(hub.local_model(model, needs_weights=False), options.base_model, needs_weights=False)
     parts = {"base model": base and base.name, "--chat-template": options.chat_template}

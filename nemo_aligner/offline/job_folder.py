@@ -38,15 +38,18 @@ class JobFolder(Claim):
 
     @property
     def has_record(self) -> bool:
-        """Whether the folder has a record of its outputs. A new job has none, nor has a job from before 0.6.0."""
+        """Whether the folder has outputs.json, the list of the job's output files.
+
+        A new job has no such file, nor has a job from before 0.6.0.
+        """
         return self._record.exists()
 
     @contextlib.contextmanager
     def working(self, rules: JobRules, rewards: RunningRewards) -> Iterator[None]:
-        """Run the job's work within this context, after its inputs have been checked.
+        """Save the job's resolved reward settings in its work folder, and run the job's work within this context.
 
-        On entry, it saves the resolved reward settings and marks the folder as accepted. If an error occurs after some
-        work has been saved, it adds the advice that the same command resumes the job.
+        Enter it after the inputs have been checked: from then on, the job no longer counts as rejected. An error that
+        occurs after some work has been saved gets the advice that the same command resumes the job.
         """
         try:
             if is_first_process():
@@ -61,7 +64,7 @@ class JobFolder(Claim):
                 raise
 
     def remove(self) -> None:
-        """Delete the saved work, once the outputs have all of it."""
+        """Delete the job's work folder and journal. Call it once the output files have all the results."""
         if self._journal is not None:
             self._journal.unlink(missing_ok=True)
         remove_work(self.folder)
@@ -79,7 +82,7 @@ class JobFolder(Claim):
 
 
 def remove_work(folder: Path) -> None:
-    """Delete a job's files, and then its folder unless that has other files.
+    """Delete the files that a job has saved in its work folder, and the folder too unless it has other files.
 
     A process that is killed meanwhile never leaves a part of the job there.
     """

@@ -21,7 +21,7 @@ class JobRules:
     """Stores the settings that a job keeps when it is resumed, possibly by a later version.
 
     Attributes:
-        version: "0.4" or "0.5" if that release started the job, and otherwise None. Those releases stored no rules.
+        version: "0.4" or "0.5" if that release started the job, and otherwise None. Those wrote no rules.json.
         sees: the resolved `--reward-sees` value of each reward, keyed by the reward's name and target.
         environment_weight: the weight of the environment's reward; None if it has not been decided.
         legacy_reading: the job began before 0.7.0; see `DataSettings`.
@@ -36,17 +36,18 @@ class JobRules:
 
     @classmethod
     def read(cls, folder: Path, version: str | None) -> "JobRules":
-        """Read the rules from a work folder.
+        """Read the settings that a resumed job keeps from the rules.json in its work folder.
 
-        If it has none, return the rules of the release `version` that began the job; None stands for a new job.
+        Without that file, return the defaults of the release `version` that began the job; None stands for a new job.
         """
         return cls(**rules_today(read_record(folder / RULES), version))
 
     @classmethod
     def of_sampling(cls, folder: Path, work_folders: Iterable[Path]) -> "JobRules":
-        """Read a sampling job's rules from `folder`.
+        """Read the settings that a resumed `generate` or `evaluate` job keeps from the rules.json in `folder`.
 
-        If it has none, return the rules of the release that began the job, as the models' `work_folders` show it.
+        Without that file, return the defaults of the release that began the job. The release is inferred from the
+        job.json files in the models' `work_folders`.
         """
         return cls.read(folder, version_of_jobs(each / JOB for each in work_folders))
 
@@ -58,7 +59,10 @@ class JobRules:
         return RULES_OF[self.version]
 
     def reading(self, form: RecordForm, paths: Sequence[str], rewards: Rewards) -> RecordForm:
-        """Return `form` with this job's `legacy_reading`, and with the `labelled_column` found in these files.
+        """Return `form`, the options for reading data rows, completed for this job and the files in `paths`.
+
+        `legacy_reading` is set if the job began before 0.7.0. `labelled_column` is set to the label column, if rows
+        without a label are to be skipped.
 
         Raises:
             ConfigError: if no row of a file has a label.
@@ -68,7 +72,11 @@ class JobRules:
         return replace(form, legacy_reading=self.legacy_reading, labelled_column=column)
 
     def applied_to(self, rewards: Rewards, has_environment: bool) -> Rewards:
-        """Return `rewards`, with its automatic `sees` values and environment weight taken from these rules."""
+        """Return the reward settings with their automatic values replaced by the values that this job has kept.
+
+        These are the text of a response that each reward function gets (`--reward-sees`), and the weight of the
+        environment's reward. Values that the user has given stay.
+        """
         sees = {
             name: self.sees.get(_key(name, each), self.of_release.sees) if each.sees == "auto" else each.sees
             for name, each in rewards.sources.items()
@@ -79,7 +87,11 @@ class JobRules:
         return replace(rewards.seeing(sees), environment_weight=weight)
 
     def decided(self, rewards: Rewards) -> "JobRules":
-        """Return these rules, updated with the `sees` values and environment weight of the resolved `rewards`."""
+        """Return a copy of the settings that the job keeps for resuming, updated from the resolved `rewards`.
+
+        The copy has the text of a response that each reward function gets (`--reward-sees`), and the weight of the
+        environment's reward.
+        """
         sees = {**self.sees, **{_key(name, each): each.sees for name, each in rewards.sources.items()}}
         return replace(self, sees=sees, environment_weight=rewards.environment_weight)
 

@@ -1,4 +1,4 @@
-"""The rules of `generate`, `evaluate` and `score` jobs that an earlier release began."""
+"""The settings with which a `generate`, `evaluate` or `score` job is resumed if an earlier release began it."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -12,10 +12,10 @@ from nemo_aligner.stored_files import read_record
 
 @dataclass(frozen=True)
 class ReleaseRules:
-    """The rules of one release, for a job that has not stored its own. The defaults are the current release's.
+    """One release's behavior, for resuming a job that has no rules.json. The defaults are the current release's.
 
     Attributes:
-        sees: what each reward sees.
+        sees: the text of a response that each reward function gets (`--reward-sees`).
         environment_weight: of `get_reward`; None if that depends on the rewards.
         drops_options: sampling options that a server rejects are left out.
     """
@@ -33,9 +33,10 @@ RULES_OF: dict[str | None, ReleaseRules] = {
 
 
 def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
-    """Return the fields of `JobRules` from the content of a job's rules file, with defaults for newer keys.
+    """Return the arguments for `JobRules`, the settings that a resumed job keeps, from its stored rules.json.
 
-    If `stored` is empty, the fields follow from the `version` that began the job.
+    Keys that an older file lacks get the values that keep the old behavior. If `stored` is empty, the arguments follow
+    from the `version` that began the job; None stands for a new job.
     """
     if not stored:
         return {"version": version, "legacy_reading": version is not None, "keeps_unlabelled": version is not None}
@@ -48,15 +49,15 @@ def job_today(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def version_of_jobs(job_files: Iterable[Path]) -> str | None:
-    """Return the release, "0.4" or "0.5", that began a job without stored rules, from its `job.json` files.
+    """Return the release, "0.4" or "0.5", that began a job which has no rules.json, from its job.json files.
 
-    Returns None if no model's sampling has begun.
+    Returns None if none of the files has content, as before any model's sampling has begun.
     """
     return next(("0.5" if "--extra-body" in job else "0.4" for job in map(read_record, job_files) if job), None)
 
 
 def version_of_scores(journal: Path) -> str | None:
-    """Return the release, "0.4" or "0.5", that wrote the journal of a `score` job without stored rules.
+    """Return the release, "0.4" or "0.5", that wrote the journal of a `score` job which has no rules.json.
 
     Returns None if the journal is missing or empty. The first line of version 0.4.0 is a hash.
     """

@@ -28,10 +28,10 @@ Groups = Callable[[], Iterable[Sequence[Rollout]]]
 def own_outputs(
     paths: Mapping[str, Path | None], work: WorkFolder, saved: Groups, selection: DatasetSettings
 ) -> Iterator[Path]:
-    """Yield the output paths whose files hold only what this job can have written.
+    """Yield the output paths whose files a `generate` job from before 0.6.0 wrote, judging by its saved work.
 
-    A file that someone has edited is not yielded. Nor is a dataset of another selection, which cannot be told from one
-    that someone has filtered.
+    A file that someone has edited is not yielded. Nor is a dataset that was selected with other settings, which cannot
+    be told from one that someone has filtered.
 
     Args:
         paths: of the "rollouts", the "dataset" and the list of "failed" prompts.
@@ -80,7 +80,11 @@ class _Written:
         return len(row) == 3 and self._has(index, row["reason"]) and self._has(index, row["record"])
 
     def has_responses(self, rows: Iterable[dict[str, Any]]) -> bool:
-        """Return whether the job saved every row, and no prompt or earlier response is missing unless it failed."""
+        """Return whether `rows` are a complete and unedited file of this job's responses.
+
+        Each row must equal a saved response and score. Each prompt without a failure must have rows, with response
+        numbers that count from 0 without a gap.
+        """
         numbers: dict[int, list[int]] = {index: [] for index in self._answered}
         for row in rows:
             index, number, scores = row["prompt_index"], row["number"], {x: row[x] for x in filter(_is_score, row)}

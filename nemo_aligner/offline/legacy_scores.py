@@ -16,9 +16,10 @@ from nemo_aligner.sampling.journal import DISCARDED, Journal
 
 
 def was_own_reference(row: Row, form: RecordForm) -> bool:
-    """Return whether 0.7.0 may have graded the row's response against itself, which makes its saved score invalid.
+    """Return whether version 0.7.0 may have used the row's response as its own reference answer.
 
-    That version read the row like a prompt, and noticed only an exact repetition under another name than `completion`.
+    The saved score is then invalid. That version read the row like a prompt, and noticed the mistake only if the
+    reference equalled the response exactly and its column was not called `completion`.
     """
     if (response := row.response["response"]) is None or record_of_line(row.fields) is not None:
         return False

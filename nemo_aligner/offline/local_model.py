@@ -31,7 +31,10 @@ from nemo_aligner.run.policy import restore_policy
 
 
 def join_job(resources: Resources) -> None:
-    """Start the other processes, unless a launcher has, and connect all of them. Does nothing for one process."""
+    """Start the job's other processes, unless a launcher has done so, and connect all in a process group.
+
+    A job with a single process needs neither.
+    """
     show_only_notes()
     num_nodes, per_node = layout_of(resources)
     if num_nodes * per_node == 1:
@@ -63,11 +66,11 @@ def local_model(
     precision: str | None = None,
     rounding: Rounding | None = None,
 ) -> Iterator["LocalModel"]:
-    """Load a model from its archive, and yield it ready to sample within this context. Collective over the job.
+    """Load a model from its archive, and yield it ready to sample within this context. All ranks must call this.
 
     Args:
         sizes: the tensor- and pipeline-parallel sizes, from `parallel_sizes`.
-        legacy_reading: see `DataSettings`.
+        legacy_reading: read data rows as versions before 0.7.0 did; see `DataSettings`.
         precision, rounding: as the flags of these names; None is the default.
     """
     num_nodes, per_node = layout_of(resources)

@@ -23,7 +23,9 @@ def other_references(
     form: RecordForm,
     needs_answer: bool,
 ) -> dict[int, dict]:
-    """Return records with the true reference answers, by prompt index, if the prompt files hold the graded responses.
+    """Return replacement prompt records, by prompt index, that keep responses from being graded against themselves.
+
+    They are needed if the files of `--prompts` hold the very responses that are graded.
 
     The records are the prompt files' rows as `score` reads them. The result is empty if the files hold only prompts.
 
@@ -74,7 +76,7 @@ def other_references(
 
 
 def _have_explicit_references(paths: Sequence[str], form: RecordForm) -> bool:
-    """Return whether every row has its reference answer in a column that cannot be read as its response."""
+    """Return whether all rows of these files have a reference answer in a column that cannot be read as a response."""
     names = dict(form.columns)
     column = names.get("answer", "answer")
     if is_implicit_reference(column) or names.keys() & {*RESPONSES}:
@@ -95,7 +97,7 @@ def _contains(answer: object, response: str) -> bool:
 def _as_responses(
     prompts: Sequence[Prompt], paths: Sequence[str], form: RecordForm
 ) -> Iterator[tuple[Prompt, Row, str]]:
-    """Yield each prompt whose row can be read as a response, with that `Row` and its place in the file."""
+    """Yield each prompt whose row can also be read as a response, with that `Row` and its file and line as text."""
     files = [ResponseFile(path, form) for path in paths]
     rows = ((file, row) for file in files for row in file.possible_responses())
     for prompt, (file, row) in zip(prompts, rows, strict=True):

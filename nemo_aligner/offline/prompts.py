@@ -18,7 +18,7 @@ class PromptSet:
         return sum(map(len, self.files))
 
     def read(self, rows: range) -> dict[int, dict]:
-        """Return the records with these consecutive numbers, keyed by number."""
+        """Return the prompt records with the numbers in `rows`, which count across all files, keyed by number."""
         records: list[dict] = []
         first = 0
         for file in self.files:
@@ -32,7 +32,7 @@ class PromptSet:
         return file.place(row)
 
     def file_row(self, row: int) -> int:
-        """Return the row that a record has in its own file, counted from 0."""
+        """Convert a prompt's number across all files to its row in the file that holds it, counted from 0."""
         file, row = self._located(row)
         return file.file_row(row)
 

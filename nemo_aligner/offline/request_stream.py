@@ -96,10 +96,10 @@ class RequestStream(RolloutStream):
         return len(self._tasks) < min(self._concurrency, self._environments.capacity(self._needs))
 
     def _next_prompt(self) -> Prompt | None:
-        """Return the prompt to send the next request for, or None, and forget the prompts that are finished.
+        """Return the prompt to send the next request for, or None, and drop finished prompts from the open ones.
 
-        It is the first prompt whose next response is certainly needed, or else the prompt with the fewest undecided
-        responses before its next one.
+        The first prompt whose next response is certainly needed is chosen. Otherwise the choice is the prompt with the
+        fewest earlier responses whose rewards are still awaited, as these may make the request unnecessary.
         """
         finished, best = [], None
         for prompt, need in self._open.items():

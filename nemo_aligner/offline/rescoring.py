@@ -31,9 +31,9 @@ class FileCheck:
         self._last: tuple | None = None
 
     def add(self, row: Row) -> None:
-        """Record the fields that a row lacks.
+        """Record whether a row lacks `raw_response` or `response_tokens`, which a reward function may need.
 
-        Raises ConfigError if a majority vote needs the responses to a prompt in one call, but they are not adjacent.
+        Raises ConfigError if the reward is a majority vote, and the responses to this row's prompt are not adjacent.
         """
         if row.response["response"] is not None:
             given = {"raw_response": row.fields.get("raw_response"), "response_tokens": row.response["response_tokens"]}
@@ -115,9 +115,10 @@ def _queue_of(rollouts: list[Rollout], scorer: Scorer, step: int | None) -> Scor
 def _batches(
     rows: Iterable[tuple[Row, Rollout]], size: Callable[[], int], is_vote: bool
 ) -> Iterator[tuple[Row, list[Rollout]]]:
-    """Yield batches of about `size()` rollouts, each with its first row.
+    """Yield the rollouts in batches of about `size()`, as pairs of a batch's first row and its rollouts.
 
-    A batch has rows of only one step of a run, and never splits the responses of a majority vote.
+    A batch ends where the rows' training `step` changes. With `is_vote` (a majority vote reward), the responses to one
+    prompt stay in one batch.
     """
     batch: list[tuple[Row, Rollout]] = []
     for row, rollout in rows:

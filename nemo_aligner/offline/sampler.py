@@ -62,7 +62,9 @@ class Sampler:
         return from_first_process(lambda: [chunk for chunk in self._chunks if not self.work.done_file(chunk).exists()])
 
     def run(self, source: RolloutSource, status: Callable[[int, int], str] = lambda done, total: "") -> None:
-        """Sample and score the pending chunks; chunks with failed prompts stay pending.
+        """Sample and score all chunks of prompts that are not complete, and save the results in the work folder.
+
+        A chunk with failed prompts stays in `pending`, so that another call retries them.
 
         Args:
             status: the end of the progress line, given the number of prompts in finished chunks and in all chunks.
@@ -89,9 +91,9 @@ class Sampler:
         self.pending = self._find_pending()
 
     def groups(self) -> Iterator[Sequence[Rollout]]:
-        """Yield the saved rollouts of each prompt, in order, without the surplus of adaptive sampling.
+        """Yield the saved rollouts of each prompt, in order. One rank may call this alone.
 
-        Not collective.
+        Responses that adaptive sampling drew after a prompt already had enough are left out.
         """
         for chunk in self._chunks:
             for group in self.work.groups(chunk, self._prompts.read(self._rows(chunk))):
@@ -101,9 +103,10 @@ class Sampler:
         return range(len(self._prompts))[chunk * self._chunk_size : (chunk + 1) * self._chunk_size]
 
     def _run_chunk(self, phase: RolloutPhase, source: RolloutSource, chunk: int) -> None:
-        """Sample and score the prompts of one chunk, and save the results in its journal.
+        """Sample and score the prompts of one chunk, and save the results in the chunk's journal file.
 
-        A chunk after the last one is empty: its replica only waits for the others.
+        A chunk number beyond the last stands for an empty chunk, with which a data-parallel replica only waits for the
+        other replicas.
         """
         records = self._prompts.read(self._rows(chunk))
         store = ChunkStore(self.work, chunk, not records, source.parse)

@@ -49,7 +49,7 @@ class SavedEnvironmentReward:
         return [formula, *others, *([left_out] if self._is_in_file else [])]
 
     def add_to(self, rollouts: Iterable[Rollout]) -> None:
-        """Add the weighted environment reward to rollouts that have just been scored, in place.
+        """Add the environment reward from the file, times its weight, to newly scored rollouts, in place.
 
         Each prompt's index must be its row in the file. A null in the file leaves the response unscored.
         """

@@ -48,7 +48,7 @@ class Row:
 
     @property
     def conversation(self) -> str:
-        """A key that is equal for rows whose responses are alternatives to each other."""
+        """A key that is equal for rows whose responses answer the same prompt after the same earlier turns."""
         return content_of(self.record) + "".join(map(repr, context_of(self.response, has_reward=True)))
 
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
@@ -83,7 +83,10 @@ class ResponseFile:
         yield from counting(self._read(range(len(self))), f"{activity} {self.records.source}", len(self))
 
     def groups(self) -> Iterator[list[Rollout]]:
-        """Yield the rollouts of each prompt, in the order of the prompts' first rows. The index spills to disk."""
+        """Yield the file's rollouts grouped by prompt, in the order of the prompts' first rows.
+
+        The rows of a prompt need not be adjacent. They are grouped in a temporary database, which spills to disk.
+        """
         with contextlib.closing(sqlite3.connect("")) as index:
             index.execute("CREATE TABLE lines (row INTEGER PRIMARY KEY, prompt BLOB)")
             prompts = (text_digest(row.conversation) for row in self.rows("reading"))
@@ -104,18 +107,19 @@ class ResponseFile:
             )
 
     def possible_responses(self) -> Iterator[Row | None]:
-        """Yield each row of a prompt file, read as a response.
+        """Yield each row of a file that was given as prompts, read as if it were a file of responses.
 
-        Yields None for a row that cannot be read in that way, and for all rows if the file has references beside its
-        responses.
+        Yields None for a row that cannot be read in that way. Yields None for all rows if a column that might be a copy
+        of the responses differs from them in some row, and so holds true reference answers.
         """
         return self._readable(has_copies=True) if self._has_copies else repeat(None, len(self))
 
     @cached_property
     def _has_copies(self) -> bool:
-        """Whether the reference answer repeats the response in every row that has it in a place that can hold a copy.
+        """Whether the file's apparent reference answers are only copies of its responses.
 
-        One row cannot tell a copy from a correct response, but the whole file can.
+        That is so if the two are equal in every row whose reference is in a column that may hold a copy. One row cannot
+        tell a copy from a correct response, but the whole file can.
         """
         return all(row.response.get("may_be_copy", True) for row in self._readable(has_copies=False) if row)
 

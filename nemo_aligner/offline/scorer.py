@@ -29,7 +29,7 @@ class RunningRewards:
         scorer: the weighted sum of the functions, for rollouts that have their completions; None without a reward.
         functions: the first process of each, by name.
         identity: changes when saved rewards are no longer valid.
-        settings: the reward settings, with the automatic values of `sees` and `environment_weight` resolved.
+        settings: the reward settings, with automatic values of `--reward-sees` and `--environment-weight` resolved.
         in_words: returns the lines that tell the user what the reward is.
         signatures: the functions' signatures, which the first rank shares with the other ranks.
         processes: all of them, including those that are not started yet.
@@ -60,7 +60,7 @@ def running_rewards(
     """Start each reward function in its own processes, and yield the `RunningRewards`; stop them on exit.
 
     Args:
-        records: the prompts, each with its place.
+        records: the prompt records, each after its file and line for messages.
         given: see `Signature.problem_with`.
         has_local_model: see `default_num_workers`.
         tools: their environment's reward may be added, under the name "environment".

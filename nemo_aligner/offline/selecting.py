@@ -10,18 +10,28 @@ from nemo_aligner.sampling.selection import Acceptance, first_matching, select_r
 
 
 def num_wanted(selection: DatasetSettings) -> int:
-    """Return how many responses a prompt needs before adaptive sampling stops: `keep` or 1, doubled for pairs."""
+    """Return how many responses adaptive sampling must find for a prompt before it stops.
+
+    The number is `selection.keep`, or 1 if that is None. It is doubled for preference pairs, which also need rejected
+    responses.
+    """
     return (selection.keep or 1) * (2 if selection.format == "preference" else 1)
 
 
 def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:
-    """Return the first `keep` distinct accepted responses, and for pairs as many rejected ones, in sampling order."""
+    """Return a prompt's first `selection.keep` distinct accepted responses, in sampling order.
+
+    For preference pairs, the list also has up to as many responses that are below the reward threshold.
+    """
     accepted, rejected = _first_of_each_kind(rollouts, selection)
     return sorted([*accepted, *rejected] if selection.format == "preference" else accepted, key=attrgetter("number"))
 
 
 def without_surplus(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Sequence[Rollout]:
-    """Return the responses that sampling one at a time would have drawn; which others exist depends on timing."""
+    """Return a prompt's responses without those that were sampled after it already had enough.
+
+    The result is what sampling one response at a time would have drawn, so it does not depend on timing.
+    """
     rollouts = [each for each in rollouts if each.number < selection.num_samples]
     wanted = first_wanted(rollouts, selection) if selection.is_adaptive else []
     if len(wanted) < num_wanted(selection):
@@ -48,13 +58,17 @@ def examples(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Iterato
 def accepted_and_rejected(
     rollouts: Sequence[Rollout], selection: DatasetSettings
 ) -> tuple[list[Rollout], list[Rollout]]:
-    """Return the responses to one prompt that become examples, and those that can be their rejected counterparts."""
+    """Return two lists of a prompt's responses: the accepted ones, and the rejected ones for preference pairs.
+
+    Without `selection.keep`, they hold at most the best response and the worst one with a lower reward. Otherwise they
+    hold the first `keep` distinct responses that reach the reward threshold, and the first `keep` that do not.
+    """
     choose = _best_and_worst if selection.keep is None else _first_of_each_kind
     return choose(rollouts, selection)
 
 
 def identity(row: dict) -> str:
-    """Return a key that is equal for duplicate rows. It ignores rewards, surrounding whitespace and tool call ids."""
+    """Return a key that is equal for duplicate dataset rows. It ignores rewards, outer whitespace and tool call ids."""
     texts = {key: _comparable(value) for key, value in row.items() if not key.endswith("reward")}
     return json.dumps(texts, sort_keys=True)
 

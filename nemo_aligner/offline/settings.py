@@ -60,7 +60,8 @@ class DatasetSettings:
     def identity(self) -> str:
         """A text that identifies these settings.
 
-        The names of a work folder's markers depend on it, so it must stay as released versions wrote it.
+        The names of the files that mark a job's chunks as complete depend on the text, so it must stay as released
+        versions wrote it.
         """
         return repr(self).replace(type(self).__name__, "Selection", 1)
 
@@ -89,7 +90,10 @@ class Rewards:
         return [str(each.target) for each in self.sources.values()]
 
     def seeing(self, sees: Mapping[str, Sees]) -> "Rewards":
-        """Return a copy in which each reward has the `sees` value that is given for its name."""
+        """Return a copy of the reward settings with each reward's `--reward-sees` value taken from `sees`, by name.
+
+        That value selects the text of a response that the reward function gets.
+        """
         return replace(self, sources={name: replace(each, sees=sees[name]) for name, each in self.sources.items()})
 
     @property
@@ -115,7 +119,7 @@ class Resources:
     Attributes:
         concurrency: requests in flight to an endpoint.
         api_key_env: the name of the environment variable with the endpoint's key.
-        token_budget: the prompt and completion tokens of an endpoint, over all starts of a job; None is no limit.
+        token_budget: the prompt and completion tokens of an endpoint, over all launches of a job; None is no limit.
         collective_timeout: minutes that a rank waits for the others.
     """
 
@@ -151,10 +155,10 @@ class OfflineSettings:
     rounding: Rounding | None = None
 
     def options_of(self, model: str) -> ModelOptions:
-        """Return the options for loading a model: the flags, on top of the run's options for its starting model.
+        """Return the options for loading `model`, which are usually those from the command line.
 
-        The options of the run of `--config` apply only to its starting model; a model that it has trained includes them
-        already.
+        If `model` is the one that the training run of `--config` started from, that run's options fill in the ones that
+        are not given. A model that the run has trained includes them already.
         """
         if self.of_run is None or Path(model).resolve() != Path(self.of_run[0]).resolve():
             return self.options

@@ -58,11 +58,13 @@ class WorkFolder:
             )
 
     def sampled_with(self) -> dict[str, Any]:
-        """Return the settings with which the job in the folder was opened."""
+        """Return the settings with which the folder's responses were sampled, and the chunk size, from job.json."""
         return job_today(read_record(self.path / JOB))
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
-        """Start a job, or continue the one in the folder, and return its chunk size. For one process only.
+        """Start a job in the work folder, or continue the saved one, and return its number of prompts per chunk.
+
+        A folder without responses is reset, and gets `settings` and `chunk_size`. Call this on one process only.
 
         Raises:
             ConfigError: if the folder has responses that were sampled with other `settings`.
@@ -96,7 +98,10 @@ class WorkFolder:
         return iter(groups.values())
 
     def usage(self) -> Counter[str]:
-        """Return the token counts of all saved requests to an endpoint, including surplus ones and failed episodes."""
+        """Return the summed prompt and completion token counts of all saved requests to an endpoint.
+
+        Requests whose responses were not needed, and those of failed episodes, count too.
+        """
         usage = Counter[str]()
         for line in self.lines():
             usage.update(line.get("usage") or {})
@@ -151,7 +156,10 @@ class ChunkStore:
         self.save(list(filter(self._parse, rollouts)))
 
     def save(self, rollouts: Collection[Rollout]) -> None:
-        """Save rollouts that have their completions."""
+        """Append rollouts whose response text is already parsed to the chunk's journal file.
+
+        Only the source rank of each data-parallel replica writes.
+        """
         if is_replica_source():
             self._journal.add_lines([text_line(each) for each in rollouts])
 
@@ -166,8 +174,9 @@ class ChunkStore:
     def guarding(self, needed: Callable[[], list[Rollout]]) -> Iterator[None]:
         """Mark the chunk as complete when this context ends without an error and no prompt has failed.
 
-        The rollouts of `needed` whose scoring was lost are first saved as failed. After an error, only the journal is
-        closed, as an interrupted phase has saved everything already.
+        `needed` returns the rollouts that the chunk needs. Any of them whose reward call was lost is first saved as a
+        scoring failure. After an error, the journal is only closed, as an interrupted phase has saved everything
+        already.
         """
         with contextlib.closing(self._journal):
             yield
@@ -178,7 +187,10 @@ class ChunkStore:
 
 
 def _reopen_incomplete_votes(rollouts: Collection[Rollout], num_samples: int) -> None:
-    """Drop the rewards of the prompts that still lack a response or a reward."""
+    """Clear the rewards of every prompt that has fewer than `num_samples` scored responses, in place.
+
+    A majority vote must score all responses to a prompt together, so these are scored again.
+    """
     num_scored = Counter(each.prompt for each in rollouts if each.reward is not None)
     for rollout in rollouts:
         if num_scored[rollout.prompt] < num_samples and not rollout.parsed.error:

@@ -48,7 +48,7 @@ def writing(path: Path) -> Iterator[Callable[[Mapping], object]]:
 
 
 def warn_of_misleading_name(output: Path) -> None:
-    """Warn if `writing` would put JSON Lines into a file whose name promises a table."""
+    """Warn if `output` has a spreadsheet or table suffix such as .csv, because the file will hold JSON Lines."""
     if output.name.lower().removesuffix(".gz").endswith((*_UNWRITTEN_FORMATS, ".xls", ".tab")):
         log.warning(
             f"--output {output} will hold JSON Lines, which a spreadsheet cannot read; end the name in .jsonl or "
@@ -74,7 +74,9 @@ def _as_parquet(source: Path, target: Path) -> None:
 
 
 def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterable[Update]], None]:
-    """Return a function that writes the rows of `source` to a new path, given an `Update` for each row.
+    """Return a function that writes the rows of `source`, with changed fields, to a new path.
+
+    The function takes the path and one `Update` per row: the row, the keys to remove, and the fields to set.
 
     Args:
         target: a path whose name chooses the format, as in `writing`; None keeps the format of `source`.
