@@ -41,12 +41,14 @@ class RunConfig:
 
 
 def resolve_config(given: DictConfig, stored: DictConfig | None = None) -> RunConfig:
-    """Return a run's validated config, merged from the model's config, `given` and the settings of a resumed run.
+    """Return a run's validated config, merged from the model's config, the user's and that of a resumed run.
 
     Neither argument is changed.
 
     Args:
-        stored: the config of a model that is not converted yet; by default, that of the archive in `given`.
+        given: the user's config.
+        stored: the config of a model that is not converted yet. By default, the model's config is read from the .nemo
+            archive that `given` names.
 
     Raises:
         ConfigError: for a mistake in the config or in a file that it names.

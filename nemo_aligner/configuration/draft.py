@@ -74,18 +74,21 @@ class Draft:
         return [key for key, (origin, _) in self.origins.items() if origin >= Origin.IMPLIED]
 
     def mark(self, keys: Iterable[str], origin: Origin, reason: str = "") -> None:
-        """Record the origin of these keys without changing their values. A key with a higher origin keeps it."""
+        """Record where the values of these keys come from (a default, a file, ...), without changing the values.
+
+        A key whose recorded origin has a higher priority keeps that origin.
+        """
         for key in keys:
             if origin >= self.origin(key):
                 self.origins[key] = origin, reason
 
     def set(self, key: str, value: Any, origin: Origin, reason: str = "") -> None:
-        """Set a key's value and origin, unless its current value has a higher origin."""
+        """Set a key's value and its origin (a default, a file, ...), unless the current origin has higher priority."""
         if origin >= self.origin(key):
             self.overwrite(key, value, origin, reason)
 
     def overwrite(self, key: str, value: Any, origin: Origin, reason: str = "") -> None:
-        """Set a key's value and origin, even if its current value has a higher origin.
+        """Set a key's value and its origin (a default, a file, ...), even if the current origin has higher priority.
 
         Use this to replace a value that stands for "undecided", or that no longer fits.
         """
@@ -93,15 +96,15 @@ class Draft:
         self.origins[key] = origin, reason
 
     def choose(self, choices: Iterable[Choice]) -> None:
-        """Apply each choice, unless its key already has a value of a higher origin.
+        """Set each choice's key to its value, unless the key's current value has an origin of higher priority.
 
-        Each choice is applied before the next is requested, so that a generator can read the result from the draft.
+        Each choice is applied before the next is requested, so that a generator can read the result from this config.
         """
         for key, value, reason, origin in choices:
             self.set(key, value, origin, reason)
 
     def refit(self, choices: Iterable[Choice]) -> None:
-        """Apply each choice whose key the user has not set, even if that replaces the value of a resumed run."""
+        """Set each choice's key to its value, unless the user has set that key. A resumed run's value is replaced."""
         for key, value, reason, origin in choices:
             if not self.is_given(key):
                 self.overwrite(key, value, origin, reason)

@@ -61,7 +61,7 @@ class Flag:
 
 
 def flag(default: Any, panel: str | None, help: str, **more: Any) -> Any:
-    """Return a dataclass field that declares a flag of `Flags`.
+    """Return a dataclass field that declares a command-line flag, with its default, help panel and help text.
 
     `more` holds further attributes of `Flag`; all other entries become arguments of `typer.Option`.
     """

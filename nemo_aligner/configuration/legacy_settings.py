@@ -37,7 +37,10 @@ def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def unknown_settings(stored: Mapping[str, Any]) -> set[str]:
-    """Return the keys that an old checkpoint did not store, so that their values cannot be compared."""
+    """Return the keys that versions 0.1.0 and 0.2.0 did not store, and that these checkpoint settings lack.
+
+    A resumed run cannot compare its own values of these keys with the checkpoint's.
+    """
     return {*_NOT_STORED_BY_0_1, SYSTEM_COLUMN} - stored.keys()
 
 
@@ -59,17 +62,18 @@ def was_interpolated(given: object, value: object) -> bool:
 
 
 def legacy_switches(stored: Mapping[str, Any]) -> list[str]:
-    """Return the keys among `LEGACY_READING` and `LEGACY_TARGETS` that are on in a checkpoint's stored settings.
+    """Return the config keys of the backward-compatibility switches that are on in a checkpoint's settings.
 
-    A missing key counts as on: 0.7.0 was the first version to store the former, and 0.8.0 the latter.
+    `LEGACY_READING` reads dataset rows as 0.6.0 did, and `LEGACY_TARGETS` builds SFT targets as 0.7.0 did. A missing
+    key counts as on, because the first is stored only since 0.7.0, and the second since 0.8.0.
     """
     return [key for key in (LEGACY_READING, LEGACY_TARGETS) if stored.get(key, True)]
 
 
 def has_legacy_targets(saved: Any) -> bool:
-    """Return whether `LEGACY_TARGETS` is on in a run's saved YAML.
+    """Return whether a run's saved YAML says to group and render SFT targets as versions up to 0.7.0 did.
 
-    The key is stored since 0.8.0; a missing key counts as on.
+    The key `LEGACY_TARGETS` is stored since 0.8.0; a missing key counts as on.
     """
     return bool(value_at(saved, LEGACY_TARGETS, True))
 
@@ -79,7 +83,8 @@ class RewardRules:
     """The reward settings to assume for a run whose checkpoint does not store them. The defaults are today's.
 
     Attributes:
-        sees, add_reward: the values of a reward's setting `sees` and of the environment's setting `add_reward`.
+        sees: whether a reward function gets a response's reasoning or only its answer.
+        add_reward: whether the environment's `get_reward` is added to the reward functions.
         sees_any_reward: `sees` also holds for a reward that replaces the run's own.
         adds_at_any_weight: `add_reward` also holds if the environment's weight is not 1.
     """
@@ -91,7 +96,9 @@ class RewardRules:
 
 
 def reward_rules_of(checkpoint: Path, common: Mapping[str, Any]) -> RewardRules:
-    """Return the reward rules of the release that wrote a checkpoint. `common` is the content of its `common.pt`.
+    """Return the reward defaults of the release that wrote a checkpoint, whose `common.pt` holds `common`.
+
+    The defaults say whether reward functions see the reasoning, and whether the environment's reward is added.
 
     Before 0.6.0, no version was stored. 0.5.0 is recognized by a key that was new in its default config, or by the
     order of the keys in its rollout logs.

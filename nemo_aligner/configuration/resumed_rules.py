@@ -1,4 +1,4 @@
-"""Finds the settings with which a resumed run keeps its layers, data parsing, SFT targets and reward rules."""
+"""Finds the settings with which a resumed run keeps its layers, data parsing, SFT targets and reward behavior."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,8 +17,9 @@ from nemo_aligner.settings import value_at
 def resumed_rules(cfg: DictConfig, stored: Mapping[str, Any], checkpoint: Path) -> dict[str, object]:
     """Return the settings, by dotted key, that make a resumed run behave as it did when `checkpoint` was written.
 
-    They cover the layer implementation and, where `cfg` leaves them undecided, what each reward sees, whether the
-    environment's reward is added, and the legacy data switches. `stored` has the checkpoint's settings.
+    They cover the layer implementation. Where `cfg` leaves it undecided, they also say whether each reward function
+    sees the reasoning, whether the environment's reward is added, and whether rows and SFT targets are read as in older
+    releases. `stored` has the checkpoint's settings.
     """
     rs, common = cfg.model.rs, read_common_state(checkpoint / "common.pt")
     of_release = reward_rules_of(checkpoint, common)

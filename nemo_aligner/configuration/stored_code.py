@@ -16,13 +16,14 @@ _LOCAL_FILE = re.compile(r"(\./)?[\w-]+\.py:[\w.]+")
 
 
 def check_stored_setting(key: str, value: object, checkpoint: Path) -> None:
-    """Reject a stored setting that a resumed run must not adopt unless the command repeats it.
+    """Raise ConfigError if a setting stored in a checkpoint could make the resumed run execute untrusted code.
 
     The only code that a checkpoint may name is a Python file directly in the working directory, provided that this
     directory is not the run folder or a part of it.
 
     Raises:
-        ConfigError: if the setting names other code, is an interpolation, or is not one that runs store.
+        ConfigError: if the setting names other code, is an interpolation, or is not one that runs store. To use
+            such a setting, the user has to repeat it in the command.
     """
     checkpoint = checkpoint.resolve()
     run_folder = checkpoint.parents[1] if checkpoint.parent.name == "checkpoints" else checkpoint

@@ -53,7 +53,10 @@ def _warn_of_changed_values(option: str, text: str) -> None:
 
 
 def _surprise(typed: str) -> str | None:
-    """Describe how YAML 1.1 reads an unquoted value, with the fix. Return None if JSON or Python would agree."""
+    """Return a description and a fix if YAML 1.1 reads an unquoted value unexpectedly, such as `no` as False.
+
+    Returns None if JSON or Python would read the value in the same way.
+    """
     try:
         value = yaml.safe_load(f"[{typed}]")[0]
     except yaml.YAMLError:  # it has a meaning only in its place, such as the merge key
