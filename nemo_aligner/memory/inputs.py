@@ -33,8 +33,9 @@ _FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the 
 def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
     """Return the bytes of each GPU to reserve for reward models and other processes.
 
-    The ranks plan separately and have to agree. So the result is the estimate for the reward models, and the measured
-    use by other processes counts only if it is larger and the first rank starts all the others.
+    The result is the estimated memory of the reward models, or the measured use by other processes if that is larger.
+    The ranks plan separately and have to agree, so the measurement counts only if the first rank starts all the others
+    and can pass it on.
     """
     if started_layout() not in (None, (1, 1)) or num_nodes > 1:
         return reward_model_bytes(sources)
@@ -83,6 +84,7 @@ def longest_prompt(
     Returns None if the tokenizer cannot be loaded, or no record can be tokenized.
 
     Args:
+        model: the model whose tokenizer counts the tokens.
         limit: in tokens. The run leaves out longer sequences, so they do not count.
     """
     return _most_tokens((record for file in files for _, record in _records(file)), model, limit, options)
@@ -149,5 +151,5 @@ def _token_counts(records: Iterable[dict], tokenizer: Any) -> Iterator[int]:
     for record in records:
         try:
             yield len(prompt_ids(with_text(record, tokenizer)["text"] + _response(record), tokenizer))
-        except ConfigError:  # the run reports it with the record's place
+        except ConfigError:  # the run reports it with the record's location
             continue

@@ -89,10 +89,11 @@ def saved_per_token(model: Mapping, is_fused: bool, is_recomputed: bool) -> int:
 
 
 def saved_on_gpu(model: Mapping, is_fused: bool, is_recomputed: bool, tensor_size: int) -> int:
-    """Return the activations per token on one of `tensor_size` GPUs, at the peak of the backward pass.
+    """Return the number of activations per token on one of `tensor_size` GPUs, at the peak of the backward pass.
 
-    Beyond an equal share of `saved_per_token`, they include the inputs of post-norms and of the norms of queries and
-    keys, and the residual stream, which every tensor-parallel rank has in full unless sequence parallelism is on.
+    The count includes the inputs of post-norms and of the norms of queries and keys. Most activations are divided
+    equally among the tensor-parallel ranks. Every rank has the residual stream and the post-norms' inputs in full,
+    unless sequence parallelism is on.
     """
     layers, hidden = _layers(model), model["hidden_size"]
     streams = [hidden * len(mixers) for _, mixers in layers]
@@ -107,7 +108,7 @@ def saved_on_gpu(model: Mapping, is_fused: bool, is_recomputed: bool, tensor_siz
 
 
 def cache_sizes(model: Mapping) -> tuple[int, int]:
-    """Return the number of KV cache elements per token, and of float32 elements of recurrent state per sequence."""
+    """Return two element counts: the KV cache per token, and the float32 recurrent state per sequence."""
     layers, sizes, of_state = _layers(model), model.get("recurrence"), 0
     if sizes is not None:  # a convolution's inputs are negligible if the state also has a matrix for each head
         of_value = sizes["conv_size"] - 1 if sizes["kind"] == "short_conv" else sizes["key_dim"]
@@ -130,7 +131,7 @@ def _per_layer_width(model: Mapping) -> int:
 
 
 def _layers(model: Mapping) -> list[tuple[Mapping, list[str]]]:
-    """Return each layer's settings and the kinds of its sublayers (mixers), such as "attention" and "mlp"."""
+    """Return each layer's settings and the kinds of its sublayers, such as "attention" and "mlp"."""
     default = "attention+moe" if model.get("num_moe_experts") else "attention+mlp"
     kinds = model.get("sublayers") or [default] * model["num_layers"]
     last = ["per_layer"] if _per_layer_width(model) else []

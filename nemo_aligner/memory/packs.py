@@ -1,4 +1,4 @@
-"""Chooses how many tokens a pack holds, from the memory that a run's plan leaves free in training.
+"""Chooses how many tokens a pack (a packed training micro-batch) holds, from the memory that a run leaves free.
 
 With small packs, a GPU waits for kernel launches, and a CPU reads the weights and adds up their gradients for a few
 tokens at a time. The KV cache is freed before training, so it does not compete with the packs.
@@ -31,10 +31,12 @@ def plan_with_packs(
 ) -> Settings | None:
     """Return the settings to change so that training fits in memory, or None if nothing fits.
 
-    Very long packs are shortened first, which costs no time; `plan_training` then chooses the other settings.
+    A very high token limit for packed micro-batches is lowered first, which costs no time. Then come the settings that
+    cost time, such as model parallelism and activation checkpointing.
 
     Args:
         earlier: the settings of the run that is resumed; None for a new run.
+        is_fixed: whether a config key must stay as it is.
     """
     size = max(_FAST_PACK, smallest_pack(run))
     may_resize = run.on_gpu and run.can_resize_packs and not is_fixed(PACK)
@@ -46,7 +48,7 @@ def plan_with_packs(
 
 
 def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Settings:
-    """Return the settings that spend free memory on speed: larger packs, and no offloading of the optimizer state.
+    """Return the settings that spend free memory on speed: larger packed micro-batches, no optimizer offloading.
 
     Args:
         model: the model's config, as stored in a .nemo archive.
@@ -69,18 +71,20 @@ def plan_spare_memory(model: Mapping, run: Sizing, earlier: Sizing | None) -> Se
 
 
 def affordable_pack(model: Mapping, run: Sizing, *other_sizes: int) -> int:
-    """Return the tokens of the largest usual pack with which training takes at most half of the memory, or 0.
+    """Return the most tokens per packed micro-batch with which training takes at most half of the memory.
 
-    This suits memory that is shared: that of a CPU, or of a GPU on which a script may load other models.
+    The candidates are a few standard sizes and `other_sizes`; the result is 0 if none fits. The limit of a half suits
+    shared memory: a CPU's, or that of a GPU on which a script may load other models.
     """
     needed, sizes = memory_of_run(model, run), (*(_SHARES if run.on_gpu else _CPU_SIZES), *other_sizes)
     return max((size for size in sizes if 2 * needed.in_training(size, False) <= memory_there(run)), default=0)
 
 
 def largest_pack(model: Mapping, run: Sizing) -> int | None:
-    """Return the tokens of the largest useful pack that training has room for on a GPU.
+    """Return the most tokens per packed micro-batch that are useful and that training has room for on a GPU.
 
-    Returns None if there is no room for a micro-batch of the longest sequences.
+    Sizes above 16,384 tokens are not tried, unless a micro-batch of the longest sequences needs more. Returns None if
+    there is no room for such a micro-batch.
     """
     needed, smallest = memory_of_run(model, run), smallest_pack(run)
     limits = {tokens: _bytes_at(share, run) for tokens, share in _SHARES.items()}
@@ -96,7 +100,7 @@ def largest_pack(model: Mapping, run: Sizing) -> int | None:
 
 
 def _bytes_at(share: float, run: Sizing) -> float:
-    """Return the bytes in this share of a GPU's memory, less a safety margin if the model is split over GPUs."""
+    """Return the bytes in the fraction `share` of a GPU's memory, less a safety margin under model parallelism."""
     return (share - _MARGIN * _is_split(run)) * memory_there(run)
 
 
@@ -105,7 +109,10 @@ def _is_split(run: Sizing) -> bool:
 
 
 def _resumed_pack(model: Mapping, run: Sizing, earlier: Sizing) -> int | None:
-    """Return the pack size of a resumed run, which changes only if it no longer suits the memory or the sequences."""
+    """Return the tokens per packed micro-batch for a resumed run; None if the `earlier` run had no such setting.
+
+    The earlier size is lowered if it no longer fits in memory, and raised if the sequences have become longer.
+    """
     if (size := earlier.tokens_per_pack) is None:
         return None
     peak = memory_of_run(model, run).in_training(size, run.streams)
@@ -116,7 +123,10 @@ def _resumed_pack(model: Mapping, run: Sizing, earlier: Sizing) -> int | None:
 
 
 def small_pack_lines(model: Mapping, run: Sizing) -> Iterator[str]:
-    """Yield the header lines that say what small packs cost on a GPU and what helps; none if the packs are large."""
+    """Yield lines for the run's header that say how much small packed micro-batches slow a GPU, and what helps.
+
+    Nothing is yielded on a CPU, or if the micro-batches are large enough or cannot be resized.
+    """
     size = tokens_at_a_time(run)
     if run.on_gpu and run.can_resize_packs and _FAST_PACK / size >= _NOTABLE_SLOWDOWN:
         yield (

@@ -70,8 +70,8 @@ def plan_training(
 ) -> Settings | None:
     """Return the settings to change so that training fits in memory, or None if nothing fits.
 
-    Changes that cost the least time are tried first. If no plan has room for the longest sequences, the result is the
-    plan that comes closest; `check_room` warns of it.
+    Changes that cost the least time are tried first. If the weights and optimizer state can fit but the longest
+    sequences never do, the result is the settings that come closest; `check_room` then warns.
 
     Args:
         model: the model's config, as stored in a .nemo archive.
@@ -99,7 +99,11 @@ def plan_training(
 
 
 def candidate_plans(model: Mapping, run: Sizing, is_fixed: Callable[[str], bool]) -> Iterator[Settings]:
-    """Yield the changes of settings that may save memory, beginning with those that cost the least time."""
+    """Yield alternative sets of changed settings that may save memory, those that cost the least time first.
+
+    They combine parallel layouts, LoRA targets, activation checkpointing, the size of packed micro-batches and the
+    location of the optimizer state. No set changes a key for which `is_fixed` holds.
+    """
     if not run.on_gpu:
         yield {}
         return
@@ -169,7 +173,10 @@ def training_problem(model: Mapping, run: Sizing) -> str | None:
 
 
 def _least_of_any_plan(model: Mapping, run: Sizing) -> float:
-    """Return the fewest bytes per GPU that training needs under any candidate plan for which the host has room."""
+    """Return the fewest bytes per GPU that training needs with any memory-saving settings that fit host memory.
+
+    Returns infinity if the host has room for none of them.
+    """
     least = math.inf
     for trial in map(run.with_settings, candidate_plans(model, run, lambda key: False)):
         needed = memory_of_run(model, trial)
@@ -223,7 +230,7 @@ def _job(num_gpus: int) -> Settings:
 
 
 def as_typed(settings: Settings) -> str:
-    """Return settings as a user types them, with the ++ that Hydra needs for keys outside the default config."""
+    """Return settings as command-line text, with the ++ that Hydra needs for keys outside the default config."""
     typed = ("++" * (key in (*RECOMPUTED, EP)) + assigned(key, value) for key, value in settings.items())
     return " ".join(typed).replace("'", "")
 
@@ -234,7 +241,7 @@ def check_room(config: Mapping) -> None:
     `config` is the run's whole config, with the model's own config merged in.
 
     Raises:
-        ConfigError: one line with what is needed, what there is, and the change that helps.
+        ConfigError: one line with the needed memory, the available memory, and the change that helps.
     """
     model, run = config["model"], Sizing.of(config)
     if (problem := training_problem(model, run)) is not None:
@@ -301,7 +308,10 @@ def plan_sampling(
 
 
 def gpus_for_sampling(model: Mapping, weight_bytes: int, there: int, num_tokens: int) -> int | None:
-    """Return the fewest GPUs of `there` bytes each on which the model can sample; None if no usual job has enough."""
+    """Return the fewest GPUs, each with `there` bytes, on which the model can sample; None if 128 are too few.
+
+    `weight_bytes` is the size of one weight, and a sequence of `num_tokens` tokens has to fit in the KV cache.
+    """
     for count in sorted({*range(1, _GPUS_PER_NODE), *_LARGER_JOBS}):
         per_node = min(count, _GPUS_PER_NODE)
         if plan_sampling(model, layouts(model, per_node, count // per_node), weight_bytes, there, num_tokens):

@@ -74,7 +74,7 @@ class Sizing:
 
     @classmethod
     def of(cls, config: Mapping) -> "Sizing":
-        """Read the settings from a run's whole config, which need not be complete or validated."""
+        """Return the settings that decide memory use, read from a run's config, which may be incomplete."""
         return cls(**{each.name: value_at(config, each.metadata["key"], each.default) for each in fields(cls)})
 
     def with_settings(self, settings: Settings) -> "Sizing":
@@ -119,7 +119,7 @@ class Sizing:
 
     @property
     def is_fused(self) -> bool:
-        """Whether training uses the fused layer."""
+        """Whether training uses this library's fused layer, which Transformer Engine and LoRA dropout rule out."""
         layers = {"transformer_engine": self.transformer_engine, "own_layers": self.own_layers}
         return not ((self.on_gpu and uses_transformer_engine(layers)) or (self.has_lora and self.lora_dropout))
 
