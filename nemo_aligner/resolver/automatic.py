@@ -73,7 +73,7 @@ _SAMPLES, _FILES = "model.rs.num_rollouts_per_prompt", "model.data.data_prefix"
 
 
 def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | None = None) -> Iterator[Choice]:
-    """Yield the automatic settings of a run: for the hardware, the learning rate, the reward and the dataset.
+    """Yield values for the settings that the user need not give: hardware, learning rate, reward and dataset.
 
     Args:
         stored: the config of the model to train.
@@ -134,8 +134,8 @@ def _learning_rate(stored: DictConfig, draft: Draft) -> Choice:
 def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choice]:
     """Yield the learning rate scaled with the square root of the prompts per optimizer step, unless the user set it.
 
-    The unscaled rate belongs to the default batch size of a large dataset or, when a run resumes, to the batch size in
-    its checkpoint's `stored` settings. Nothing is yielded if the batch size is the same.
+    The scaling is relative to the default batch size of a large dataset or, when a run resumes, to the batch size in
+    the checkpoint's `stored` settings. Nothing is yielded if the run has that batch size.
     """
     model = draft.settings.model
     before = _prompts_per_update(draft) if stored is None else stored[_ROWS] / stored["model.rs.top_n_rollouts"]
@@ -156,9 +156,10 @@ def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choic
 def for_hardware(
     stored: DictConfig, draft: Draft, data: Data | None = None, earlier: DictConfig | None = None
 ) -> Iterator[Choice]:
-    """Yield the automatic settings that decide whether the run fits: devices, precision, LoRA and the memory plan.
+    """Yield the automatic settings that decide whether the run fits: devices, precision, LoRA and memory savings.
 
-    Without `data`, the plan assumes no reward model and prompts of the usual length.
+    `stored` is the model's config, and `earlier` has the saved settings of the run that is resumed. Without `data`, the
+    memory estimate assumes no reward model and prompts of the usual length.
     """
     yield from for_machine(stored)
     yield from for_precision(draft, earlier)
@@ -179,7 +180,7 @@ def for_hardware(
 
 
 def for_spare_memory(stored: DictConfig, draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
-    """Return the choices that spend free memory on speed: larger packs, and no offloading of the optimizer state.
+    """Return the settings that spend free memory on speed: larger packed micro-batches, no optimizer offloading.
 
     `stored` is the model's config, and `earlier` has the saved settings of the run that is resumed.
     """
@@ -219,9 +220,10 @@ def _for_lora(restored: str | None) -> Iterator[Choice]:
 
 
 def _longest_prompt(data: Data, draft: Draft) -> int | None:
-    """Return the token count of the longest training prompt, for the memory plan; None if it is unknown.
+    """Return the token count of the longest training prompt, for the memory estimate; None if it is unknown.
 
-    A response from the file counts in full. A reference answer counts as far as it is longer than a sampled response.
+    In a run on existing responses, the count includes the response. With `--sft-epochs`, it includes the tokens by
+    which a reference answer exceeds the maximum response length.
     """
     settings, form = draft.settings, _form(draft)
     model, options = settings.pretrained_checkpoint.restore_from_path, ModelOptions.of(draft.values)
@@ -239,10 +241,10 @@ def _longest_prompt(data: Data, draft: Draft) -> int | None:
 
 
 def for_reward(draft: Draft) -> Iterator[Choice]:
-    """Yield the settings that suit the rewards.
+    """Yield the automatic settings that suit the run's reward functions.
 
-    Built-in graders get a number of workers, an acceptance threshold and adaptive sampling. An LLM judge turns off
-    speculative samples.
+    Built-in graders get a number of workers, an acceptance threshold and adaptive sampling. With an LLM judge, whose
+    calls may cost money, speculative samples are turned off.
     """
     rs, sections = draft.settings.model.rs, function_sections(draft.values.model.rs)
     if not draft.is_given("model.rs.reward.num_workers"):  # --reward-workers sets it, and applies to every reward
@@ -361,7 +363,11 @@ def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
 
 
 def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
-    """Yield the validation settings that cover all `num_prompts` prompts, in equal batches unless these get tiny."""
+    """Yield the validation batch size and prompt count that cover all `num_prompts` validation prompts.
+
+    The batches are of equal size unless that makes them tiny. This also turns off `trainer.rs.best_can_resume`, because
+    a run resumes from its last checkpoint.
+    """
     num_replicas, reason = _num_replicas(draft), "the whole validation set, in equal batches"
     per_replica = -(-num_prompts // num_replicas)
     size = max(size for size in range(1, _MOST_AT_A_TIME + 1) if per_replica % size == 0)
@@ -375,8 +381,8 @@ def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
 def _affordable_validation(draft: Draft) -> int:
     """Return how many validation prompts the run can afford, which is at least 128.
 
-    The number gives a standard error of one point at any pass rate, unless that takes more than a tenth of the
-    sampling.
+    Above that minimum, the number is the lower of two limits: enough prompts for a standard error of one percentage
+    point at any pass rate, and as many as take a tenth of the sampling between two validations.
 
     The number does not depend on the length of the run, which keeps its validation set when it is extended.
     """
@@ -408,7 +414,8 @@ def _num_held_out(paths: Sequence[str], draft: Draft) -> int:
 def _prompts_per_update(draft: Draft) -> int:
     """Return the default number of prompts per optimizer update, over all replicas, for a large dataset.
 
-    A small sampling budget gets more prompts, so that an update has as many responses.
+    If fewer than 8 responses per prompt may be sampled, there are more prompts, so that an update has as many
+    responses.
     """
     if classification.is_classification(draft):
         return classification.PROMPTS_PER_UPDATE * _num_replicas(draft)
@@ -461,9 +468,10 @@ def _for_batches(draft: Draft, updates: int, origin: Origin) -> Iterator[Choice]
 
 
 def refitted_batches(draft: Draft, updates: int | None = None) -> Iterator[Choice]:
-    """Yield new batch sizes for a resumed run, where the checkpoint's sizes do not divide its current steps.
+    """Yield a new rollout micro-batch size and global batch size for a resumed run, each only if it is needed.
 
-    If `updates` is given, a global batch size for that many updates per step is always yielded.
+    A size is replaced if it does not divide the prompts or kept responses of a step evenly. If `updates` is given, a
+    global batch size for that many optimizer updates per step is always yielded.
     """
     rs = draft.settings.model.rs
     wholes = rs.num_rollout_samples // _num_replicas(draft), rs.num_rollout_samples * rs.top_n_rollouts

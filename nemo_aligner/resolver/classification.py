@@ -21,7 +21,11 @@ _STEPS = 10
 
 
 def is_classification(draft: Draft) -> bool:
-    """Return whether the recipe applies: the only reward is `label`, the prompts have labels, and SFT is possible."""
+    """Return whether the run trains a classifier, and so gets the default SFT warm-up on the labels.
+
+    That is so if the only reward is the grader `label`, the prompts have labels, responses are selected in the default
+    way, and there are no tools and no KL penalty.
+    """
     model = draft.settings.model
     rs, labels = model.rs, saved_labels(draft.values.model.data)
     has_labels = bool(labels and labels.column) and model.data.data_impl != "rollouts"
@@ -31,13 +35,14 @@ def is_classification(draft: Draft) -> bool:
 
 
 def warm_up(draft: Draft, steps_per_epoch: int, earlier: DictConfig | None) -> Iterator[Choice]:
-    """Yield the classification recipe's SFT warm-up steps, validation interval and rejection-sampling steps.
+    """Yield a classifier's default number of SFT warm-up steps, validation interval and rejection-sampling steps.
 
     The warm-up has 40 steps for up to 6 labels, and 462 steps for 77 labels. If the user gives a number of epochs, the
-    warm-up counts towards it and takes at most half of it.
+    warm-up counts towards these epochs and takes at most half of them. It never takes more than 3 epochs.
 
     Args:
-        earlier: the saved settings of the run that is resumed, which keeps its length if it began without a warm-up.
+        earlier: the saved settings of the run that is resumed. If that run began without a warm-up, no number of
+            rejection-sampling steps is yielded.
     """
     labels = saved_labels(draft.values.model.data) or LabelSet()
     num_labels = len(labels.names) - labels.counts.count(0)  # a filtered dataset keeps the names of all its classes

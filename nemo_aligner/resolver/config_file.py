@@ -63,9 +63,9 @@ def replaced_keys(content: dict, flags: Flags) -> list[str]:
 
 
 def warn_of_reset_updates(content: dict, flags: Flags) -> None:
-    """Warn if `--batch-size` or `--keep` discards a config file's several updates per step.
+    """Warn if a config file has several optimizer updates per step, and `--batch-size` or `--keep` resets that.
 
-    The file stores them as `model.global_batch_size`, which these flags reset.
+    The file stores the number of updates only through `model.global_batch_size`, which these flags reset.
     """
     keys = "model.rs.num_rollout_samples", "model.rs.top_n_rollouts", "model.global_batch_size"
     prompts, kept, size = sizes = [value_at(content, key) for key in keys]
@@ -78,7 +78,7 @@ def warn_of_reset_updates(content: dict, flags: Flags) -> None:
 def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:
     """Yield the config file's keys that were set for a dataset, reward or training method that the flags replace.
 
-    A file that names no dataset, reward or method of its own keeps the respective keys.
+    If the file names no dataset, the keys that depend on the dataset are not yielded; likewise for reward and method.
     """
     if value_at(content, "model.data.data_prefix") and flags.given & {"prompts", "rollouts", "validation"}:
         yield from (*SPLIT, *_VALIDATION_SIZES)
@@ -98,7 +98,10 @@ def _targets(content: dict) -> set[str]:
 
 
 def as_yaml(draft: Draft) -> str:
-    """Return the text of a `--config` file: all settings, a list of the automatic ones, and origins in comments."""
+    """Return the text of a `--config` file with all settings of the run.
+
+    The file also lists the values that were chosen automatically, and says in comments where each value comes from.
+    """
     content, origins = plain(draft.values), sorted(draft.origins.items())
     entries = [_entry(content, key) for key, (origin, _) in origins if origin == Origin.AUTOMATIC]
     explained = [
@@ -124,7 +127,11 @@ def _entry(content: dict, key: str) -> str:
 
 
 def _remove_automatic(content: dict, path: Path) -> None:
-    """Remove the values that are listed as automatic and have not been edited since."""
+    """Remove a config file's `automatic` list from `content`, and each listed setting that the user has not edited.
+
+    The removed settings are then chosen again. If the user has edited the number of epochs but not the number of steps,
+    the step limit is turned off.
+    """
     entries = content.pop(_AUTOMATIC, None) or []
     if not isinstance(entries, list) or not all(isinstance(entry, str) and "=" in entry for entry in entries):
         raise ConfigError(f"{path}: {_AUTOMATIC} must be a list of key=value, as a run writes it; restore or delete it")
@@ -136,9 +143,10 @@ def _remove_automatic(content: dict, path: Path) -> None:
 
 
 def read_file(path: Path, defaults: DictConfig, keeps_automatic: bool = False) -> dict:
-    """Return the settings in a `--config` file, without the unedited automatic ones unless `keeps_automatic` is set.
+    """Return the settings in a `--config` file.
 
-    Raises ConfigError if the file's sections do not match the sections of `defaults`.
+    Values that the file lists as chosen automatically are left out, unless the user has edited them or
+    `keeps_automatic` is set. Raises ConfigError if the file's sections do not match the sections of `defaults`.
     """
     content = read_config_file(path)
     check_format(content.pop(FORMAT_KEY, 0), _FORMAT, path)
@@ -171,7 +179,10 @@ def fill_null_sections(cfg: DictConfig) -> None:
 
 
 def remove(content: dict, key: str) -> None:
-    """Remove a dotted key, or the value that stands where one of its sections would be."""
+    """Remove a dotted key from the nested dict `content`, in place, with any section that this leaves empty.
+
+    If a parent of the key is a plain value and not a section, that value is removed.
+    """
     first, _, rest = key.partition(".")
     if rest and isinstance(content.get(first), dict):
         remove(content[first], rest)

@@ -56,7 +56,7 @@ def _read(path: Path) -> DictConfig:
 
 def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) -> OfflineSettings:
     def unless_given(own: Any, **of_run: tuple[str, object]) -> Any:
-        """Return a copy of the dataclass `own` with the run's value in each field whose flag is not given.
+        """Return a copy of the dataclass `own`, with the training run's value in each field whose flag is not given.
 
         `of_run` maps the name of a flag to the field that it sets and the run's value.
         """

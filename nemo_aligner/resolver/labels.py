@@ -20,7 +20,9 @@ from nemo_aligner.settings import value_at
 
 
 def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
-    """Find the label set, store it in the request's draft, and decide whether SFT learns the labels' names.
+    """Find the dataset's class labels, store them in the request's config, and decide whether SFT learns their names.
+
+    If some rows have no label, this also sets the column by which the run skips them.
 
     Raises:
         ConfigError: one line with the flag or file and the fix.
@@ -59,9 +61,9 @@ def choose_labels(request: TrainRequest, user_code: UserCode) -> None:
 
 
 def _choose_labelled_column(request: TrainRequest, given: list[str] | None) -> None:
-    """Set `labelled_column` so that the run skips rows without a label.
+    """Set `labelled_column` in the request's config, so that the run skips rows without a label.
 
-    A resumed run that started with these rows keeps them, because its validation set would still contain them.
+    A resumed run that started with the unlabelled rows keeps them, because its validation set would still contain them.
     """
     draft, paths = request.draft, [*request.data.trained, *request.data.validation]
     began_with_them = request.earlier is not None and request.earlier.model.data.get("labelled_column", "") == ""
@@ -76,9 +78,11 @@ def _choose_labelled_column(request: TrainRequest, given: list[str] | None) -> N
 
 
 def _with_trained(scored: LabelSet | None, trained: LabelSet | None, is_closed: bool) -> LabelSet | None:
-    """Return the label set of the validation files with the labels and the counts of the training files.
+    """Return the validation files' label set `scored`, merged with the labels and counts of the training files.
 
-    No label is added to a set that `is_closed`, or that has a number for each name.
+    No label is added if the user has listed the labels (`is_closed`), or if `scored` has a class number for each name.
+    If the two sets have no label in common, `scored` is returned without counts. If `scored` is None, so that there is
+    nothing to merge, `trained` is returned.
     """
     if not (scored and trained):
         return trained if scored is None else replace(scored, counts=())

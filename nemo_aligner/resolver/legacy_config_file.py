@@ -4,7 +4,11 @@ from nemo_aligner.settings import value_at
 
 
 def spell_out_rules(content: dict) -> None:
-    """Add the `sees` and `add_reward` settings that an old release implied to its config file's `content`, in place."""
+    """Write the reward defaults of version 0.4.0 or 0.5.0 into the `content` of a config file of that age, in place.
+
+    The run then scores as it did. Each reward gets `sees` (whether it receives the reasoning or only the answer), and
+    the environment gets `add_reward` (whether its `get_reward` is added to the rewards). Existing values are kept.
+    """
     environment = value_at(content, "model.rs.environment")
     if not isinstance(environment, dict) or "reward_weight" not in environment or "add_reward" in environment:
         return

@@ -53,7 +53,7 @@ def generate_settings(flags: Flags, is_file: bool) -> OfflineSettings:
     """Return the settings of `megatron-rs generate` for these flags.
 
     Args:
-        is_file: the responses come from a scored file.
+        is_file: whether the responses are read from a file that is already scored, instead of being sampled.
 
     Raises:
         ConfigError: if flags contradict each other.
@@ -86,7 +86,7 @@ def evaluate_settings(flags: Flags, samples: bool) -> OfflineSettings:
 def passing_reward(rewards: Rewards, given: float | None) -> float | None:
     """Return the lowest reward that `evaluate` counts as a pass, or None if there is no such threshold.
 
-    It is `given`, the value of `--min-reward`, or else the threshold of a single, unweighted built-in grader.
+    The threshold is `given`, the value of `--min-reward`, or else the default of a single, unweighted built-in grader.
     """
     if given is not None:
         return threshold_of(given)[1]

@@ -16,7 +16,7 @@ from nemo_aligner.settings import value_at
 
 
 def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
-    """Yield the precision, master-weight and rounding settings. A resumed run keeps its `earlier` ones."""
+    """Yield the precision, master-weight and rounding settings. A resumed run keeps those saved in `earlier`."""
     if earlier is not None and is_bf16(before := value_at(earlier, PRECISION)) != is_bf16(draft[PRECISION]):
         yield Choice(PRECISION, before, AS_BEFORE, Origin.RESUMED)
     in_bf16 = is_bf16(draft[PRECISION])
@@ -31,7 +31,7 @@ def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
 
 
 def possible_rounding(draft: Draft) -> Iterator[Choice]:
-    """Yield the choice of rounding to nearest if the precision settings rule out stochastic rounding."""
+    """Yield a setting that rounds bf16 weights to nearest, if the run's precision rules out stochastic rounding."""
     if obstacle := rounding_obstacle(draft[PRECISION], draft[O2]):
         yield Choice(ROUNDING, "nearest", f"stochastic rounding needs {obstacle}")
 

@@ -40,7 +40,7 @@ class Resolution:
     earlier: DictConfig | None
 
     def config_for(self, archive: Path) -> Any:
-        """Return the config to train with, in which the model is the converted `archive`.
+        """Return the run's config with the converted .nemo `archive` as the model to start from.
 
         The model's options, such as the chat template, are cleared, because the conversion has applied them.
         """
@@ -51,8 +51,9 @@ class Resolution:
         """Return the text of the YAML file that a run saves for `--config`.
 
         Args:
-            rules: the decided reward settings by key, from `UserCode.reward_rules`.
-            keeps_length: this command takes no step, so the file keeps the earlier step, epoch and time limits.
+            rules: reward settings to write into the file, by dotted key: whether each reward function sees the
+                reasoning, and whether the environment's reward is added. See `UserCode.reward_rules`.
+            keeps_length: keep the resumed run's step, epoch and time limits, because this command takes no step.
         """
         draft = self.draft.copy()
         for key, value in rules.items():
@@ -70,7 +71,8 @@ def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
 
     Neither the request nor any file is changed. `stored` is the config of the model to start from.
 
-    The checkpoint's values outrank automatic ones, and the few choices that depend on them are then refitted.
+    The checkpoint's values outrank automatic ones. The batch sizes, the learning rate and the number of epochs depend
+    on the checkpoint, so they are chosen again afterwards.
 
     Raises:
         ConfigError: one line with the flag, key or file and the fix.
@@ -105,13 +107,16 @@ def _keep_validation_set(draft: Draft, earlier: DictConfig, has_files: bool) -> 
 
 
 def _same_adapters(earlier: DictConfig) -> Iterator[Choice]:
-    """Yield the LoRA settings of the resumed run, so that the memory plan is for the adapters that it has."""
+    """Yield the LoRA settings of the resumed run, so that the memory estimate counts that run's adapters."""
     for key in (SCHEME, TARGETS, RANK) if OmegaConf.select(earlier, SCHEME) == "lora" else ():
         yield Choice(key, OmegaConf.select(earlier, key), AS_BEFORE, Origin.RESUMED)
 
 
 def check_fits(request: TrainRequest, model: Path) -> None:
-    """Raise ConfigError if no memory plan fits the run on this machine. `model` need not have its weights yet."""
+    """Raise ConfigError if the run does not fit in this machine's memory, even with the automatic memory savings.
+
+    Only the config of `model` is read, so its weights need not be downloaded yet.
+    """
     draft, stored = request.draft.copy(), stored_config(model)
     draft.overwrite(PRETRAINED, request.model, Origin.COMMAND_LINE)
     draft.choose(automatic.for_hardware(stored, draft, request.data, request.earlier))

@@ -16,7 +16,7 @@ from nemo_aligner.rewards.names import full_target, reward_names
 def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:
     """Return the settings of each `--reward` by its name: `target` and, if they are given, `kwargs` and `weight`.
 
-    These are keys of a `WeightedReward`.
+    The settings are named as the fields of `WeightedReward`.
 
     Raises:
         ConfigError: for an unknown grader, or a wrong value or number of `--kwargs` or `--weight`.
@@ -37,7 +37,7 @@ def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:
 def reward_options(flags: Flags, num_rewards: int) -> list[dict[str, Any]]:
     """Return, for each reward, the given values of `--timeout`, `--reward-workers`, `--completions`, `--reward-sees`.
 
-    The values are under their keys in a `WeightedReward`.
+    Each reward gets one dict, with the keys `timeout_s`, `num_workers`, `completions` and `sees` for the given flags.
 
     Raises:
         ConfigError: for a wrong value or number of `--reward-sees`.
@@ -50,7 +50,10 @@ def reward_options(flags: Flags, num_rewards: int) -> list[dict[str, Any]]:
 
 
 def implied_limits(flags: Flags) -> dict[str, float]:
-    """Return higher first-call and total time limits for a reward, where the defaults would cut `--timeout` short."""
+    """Return the reward's `first_timeout_s` and `total_timeout_s`, each only if `--timeout` needs it raised.
+
+    The first call gets at least `--timeout` seconds, and a batch with all its retries at least twice that.
+    """
     seconds = flags.timeout or 0
     limits = {"first_timeout_s": (seconds, TimeLimits.first_call), "total_timeout_s": (2 * seconds, TimeLimits.total)}
     return {key: needed for key, (needed, default) in limits.items() if needed > default}

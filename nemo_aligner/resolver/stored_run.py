@@ -70,7 +70,7 @@ def check_same_model(request: TrainRequest) -> None:
 
 
 def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[str, object]:
-    """Return fingerprints of a run's data files, reward code and tools, keyed by their names in messages."""
+    """Return fingerprints of a run's data files, reward code and tools, keyed by phrases such as "the file PATH"."""
     data, scoring = draft.settings.model.data, Scoring.of(draft.values)
     sources = user_code.reward_sources(scoring).values()
     inputs: dict[str, object] = {
@@ -112,12 +112,13 @@ class StoredRun:
     def check(self, request: TrainRequest, writes_output: Callable[[], bool], only_warns: bool = False) -> None:
         """Raise ConfigError if the command does not match the run in the folder.
 
-        The dataset and the reward must be the same, and the precision must allow resuming. For a finished run, the
-        command must not have other settings, nor export the model while asking for fewer steps than it has had.
+        The dataset and the reward must be the same, and the precision must allow resuming. If the run is finished, the
+        command must not change its settings, nor export the model while asking for fewer steps than the run has taken.
 
         Args:
             writes_output: whether the command would export the model; that takes time to find out.
-            only_warns: only warn of settings that a finished run never had, as versions before 0.6.0 accepted them.
+            only_warns: turn the errors about a finished run into warnings, since versions before 0.6.0 accepted such
+                commands.
         """
         earlier = request.earlier
         for key in KIND_OF_RUN:
@@ -203,7 +204,11 @@ def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:
 
 
 def _identity(cfg: DictConfig, key: str) -> object:
-    """Return the value at `key` for comparing two runs, without the reward settings that a resumed run may change."""
+    """Return the config's value at `key`, for deciding whether two commands describe the same run.
+
+    For `model.rs.rewards`, the result leaves out what a resumed run may change: time limits, concurrency, and whether a
+    reward sees the reasoning.
+    """
     value = OmegaConf.select(cfg, key, default=1.0 if key == _WEIGHT else None)
     if key != "model.rs.rewards" or not isinstance(value, DictConfig):
         return value

@@ -102,7 +102,9 @@ class TrainRequest:
 
 
 def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Path) -> TrainRequest:
-    """Return the request that merges the `--config` file, the flags and the key=value settings over the defaults.
+    """Return the user's input to `train`: the `--config` file, flags and key=value settings, merged over the defaults.
+
+    If an environment is given without prompts, this also writes a file of empty prompts for the run.
 
     Args:
         overrides: key=value settings, in Hydra's syntax.
@@ -161,7 +163,8 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
 def flags_by_key(flags: Flags, overrides: Sequence[str]) -> dict[str, str]:
     """Return a mapping from config keys to the flags that messages should name instead, for `naming_flags`.
 
-    A key that the user has typed keeps its name. With a config file, so does every key whose flag is not given.
+    Keys that the user has set as key=value are left out. With a config file, keys whose flag is not given are left out
+    too.
     """
     keys = {name: each.key for name, each in DECLARED.items() if each.key and each.stands_for_key}
     keys = {name: key for name, key in keys.items() if not isinstance(getattr(flags, name), bool)}
@@ -282,7 +285,10 @@ def _implied_settings(flags: Flags, request: TrainRequest) -> Iterator[Choice]:
 
 
 def _choose_response_format(request: TrainRequest) -> None:
-    """Set the draft's response format, unless it is given, from the resumed run or else from an OpenAI job reward."""
+    """Set the JSON Schema of the answers in the request's config, unless the user has given one.
+
+    The schema is that of the resumed run, or else that of an OpenAI job file among the rewards.
+    """
     draft = request.draft
     if value_at(draft.values, RESPONSE_FORMAT) is not None:
         return
@@ -310,7 +316,7 @@ def _choose_kind_of_validation(request: TrainRequest) -> None:
 
 
 def _budget(keep: int, earlier: DictConfig | None) -> int:
-    """Return the adaptive sampling budget per prompt for `--keep`.
+    """Return the most responses per prompt that adaptive sampling may draw in order to keep `keep` of them.
 
     A resumed run keeps its number of samples per kept response, whatever the default is today.
     """
