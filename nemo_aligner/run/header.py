@@ -78,7 +78,7 @@ def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_
 
 
 def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, is_exact: bool = True) -> Iterator[str]:
-    """Yield the header lines on the model: its size, precision, devices, LoRA adapters and memory plan.
+    """Yield the lines of the run's printed header on the model: size, precision, devices, LoRA and memory savings.
 
     `num_adapted` is the number of LoRA parameters, which `num_parameters` excludes.
     """
@@ -98,9 +98,9 @@ def model_lines(name: str, num_parameters: int, num_adapted: int, run: Sizing, i
 
 
 def label_lines(config: RunConfig, may_reason: bool) -> Iterator[str]:
-    """Yield the header lines on the label set and on what SFT learns from it, and warn of likely label mistakes.
+    """Yield the lines of the run's printed header on the class labels and on what SFT learns from them.
 
-    One such mistake is that SFT learns the labels' numbers although they have names.
+    This also warns of likely label mistakes, such as SFT learning the labels' numbers although they have names.
     """
     section, model = config.values.model.data, config.settings.model
     labels, path, form = saved_labels(section), paths_of(section, "train")[0], RecordForm.of(section)
@@ -137,7 +137,7 @@ def most_responses(config: RunConfig, num_steps: int) -> int:
 
 
 def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator[str]:
-    """Yield the header lines on what each step samples and trains on, and on the optimizer.
+    """Yield the lines of the run's printed header on what each step samples and trains on, and on the optimizer.
 
     `selector` describes a custom selection of responses, which replaces the selection in the settings.
     """
@@ -188,7 +188,7 @@ def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
 
 
 def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]:
-    """Yield the header lines on how many training and validation prompts there are, and how many the run uses."""
+    """Yield the lines of the run's printed header on how many training and validation prompts exist and are used."""
     there, held_out = (of.batch_sampler.total_samples for of in (trainer.train_dataloader, trainer.val_dataloader))
     per_step = trainer.num_prompts_per_step
     consumed_at_end = trainer.consumed_samples + max(0, trainer.max_steps - trainer.step) * per_step
@@ -202,7 +202,7 @@ def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]
 
 
 def rows_in_words(num_used: int, whole: int, purpose: str) -> str:
-    """Return a text such as "900 for training (this run uses 320)"."""
+    """Return a dataset's size and how much of it is used, such as "900 for training (this run uses 320)"."""
     return f"{whole:,} for {purpose}" + (f" (this run uses {num_used:,})" if num_used < whole else "")
 
 

@@ -24,7 +24,7 @@ _CHECKPOINT = "the checkpoint to resume from"
 
 
 def facts_of(files: Mapping[str, object], targets: Iterable[str | None], settings: Mapping) -> dict[str, object]:
-    """Return the values that all hosts of a job must share, by their names in messages, for `compare_hosts`.
+    """Return the values that must be equal on all hosts of a job, keyed by phrases such as "the setting KEY".
 
     They are the fingerprints of the data files, the checksums of the user's code, and the settings.
 
@@ -65,7 +65,7 @@ def check_hosts(config: RunConfig) -> HostReport:
 
 
 def _consequence(config: RunConfig, nodes: Collection[int], differences: Collection[str]) -> tuple[str, bool]:
-    """Return what a run loses if these nodes do not share its folder, and whether it has to stop."""
+    """Return a text on what a run loses if these nodes do not share its folder, and whether the run has to stop."""
     trainer, model = config.settings.trainer, config.settings.model
     if _CHECKPOINT in differences:
         return "they do not have the checkpoint to resume from", True

@@ -29,14 +29,17 @@ def find_labels(
     needs_names: bool = False,
     validation: Sequence[str] = (),
 ) -> LabelSet | None:
-    """Return the labels of `--labels`, the names of a ClassLabel column, or the reference column's repeated values.
+    """Return a dataset's class labels with their counts.
+
+    The labels are those of `--labels`, or else the names of a ClassLabel column, or else the repeated values in the
+    column of reference answers.
 
     Args:
         given: the entries of `--labels`, from `given_labels`. An empty list gives an empty set.
         paths: the dataset's files. Of each, a random sample of up to 20,000 rows is read.
-        reward_columns: for a prompt's record, the `candidate_columns` that the rewards read.
+        reward_columns: returns the columns of a prompt's record that the rewards may read as the reference answer.
         read_row: makes a prompt's record from a row of a file.
-        saved: the labels of a run. They are used if every reference is one of them, and there is no ClassLabel.
+        saved: an earlier run's labels. They are used if they cover every reference answer and there is no ClassLabel.
         needs_names: a reward is the grader `label`, which needs the classes' names and not their numbers.
         validation: further files, whose labels belong to the set but are not counted.
 
@@ -87,7 +90,10 @@ def find_labels(
 
 
 def labels_line(labels: LabelSet, form: RecordForm) -> str:
-    """Return the header line with the labels and their counts. Of many labels, it shows the most and least common."""
+    """Return the line of a command's printed header that lists the class labels and their counts.
+
+    Of more than 12 labels, the line shows only the most and the least common.
+    """
     numbers = [f"{value} = " for value in labels.values] or [""] * len(labels.names)
     counts = labels.counts or (None,) * len(labels.names)
     rows = sorted(zip(numbers, labels.names, counts, strict=True), key=lambda row: -(row[2] or 0))
@@ -101,7 +107,10 @@ def labels_line(labels: LabelSet, form: RecordForm) -> str:
 def read_records(
     file: RecordFile, rows: Sequence[int], form: RecordForm, read_row: Callable[[Record, RecordForm], Record]
 ) -> Iterator[tuple[RecordFile, int, Record]]:
-    """Yield the file, the number and the record of each of these rows that `read_row` can read."""
+    """Yield the file, the row number and the record that `read_row` makes, for each of these rows of the file.
+
+    Rows for which `read_row` raises ValueError are skipped.
+    """
     for row, fields in zip(rows, file.read(rows), strict=True):
         try:
             yield file, row, read_row(fields, form)
@@ -110,12 +119,15 @@ def read_records(
 
 
 def _narrowed(file: RecordFile, column: str, form: RecordForm) -> RecordFile:
-    """Return the file with only the prompt's columns and the reference `column`, since the others may be large."""
+    """Return the file with only the prompt's columns and the answers' `column`, since the others may be large."""
     return file.only({column, *columns_to_check(file.columns, form)})
 
 
 def source_column(fields: Record, column: str, form: RecordForm) -> str:
-    """Return the file's own name for a column of the record that is made from these fields."""
+    """Return the name that a prompt record's `column`, such as "answer", has in the data file.
+
+    The two differ if `--columns` or the row's format renames the column. `fields` is a raw row of the file.
+    """
     with contextlib.suppress(ValueError):  # a row of responses need not be a valid row of prompts
         column = read(fields, form)[1].answer_column if column == "answer" else column
     return dict(form.columns).get(column, column).removesuffix(".0")
@@ -128,10 +140,13 @@ def _references(
     read_row: Callable[[Record, RecordForm], Record],
     are_labels: bool,
 ) -> tuple[dict[tuple[int, str], str], dict[str, str]]:
-    """Return the reference of each distinct pair of prompt and reference, and where each reference first occurs.
+    """Read the reference answers in `column` from a random sample of each file's rows, and return two dicts.
 
-    If the references `are_labels`, a list with one item stands for that item. Otherwise, reading stops at the first
-    sign that they are not labels.
+    The first has one answer for each distinct pair of prompt and answer, keyed by (prompt hash, answer). The second
+    maps each answer to the location of the first row that has it.
+
+    If the answers are known to be class labels (`are_labels`), a list with one item stands for that item. Otherwise,
+    reading stops once the answers are too long or too many to be labels.
     """
     by_prompt, places = {}, dict[str, str]()
     for file in files:
@@ -148,9 +163,11 @@ def _references(
 
 
 def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> LabelSet:
-    """Return the given labels with the column value that each stands for. Raises ConfigError if they do not fit.
+    """Return the user's `labels`, each matched with the value that stands for it in the dataset's label column.
 
-    References 0, 1 and so on stand for the first label, the second and so on, unless the dataset has `classes`.
+    `classes` has the dataset's ClassLabel names, if any. Without them, the values 0, 1 and so on stand for the first
+    label, the second and so on. `places` maps each value in the column to a row's location. Raises ConfigError if the
+    labels contradict `classes`, or if a value has no label.
     """
     if classes.has_words and (labels.values or labels.has_words):
         numbers = dict(zip(classes.names, classes.values, strict=True))
@@ -175,10 +192,11 @@ def _fitted(labels: LabelSet, classes: LabelSet, places: dict[str, str]) -> Labe
 
 
 def _classes(names: tuple[str, ...], places: dict[str, str]) -> LabelSet:
-    """Return a label set that maps the numbers of a ClassLabel column to its class names.
+    """Return a label set that maps the numbers of a ClassLabel column to its class `names`.
 
-    References may be numbers, or a mix of numbers and class names. Returns an empty set if two names are equal after
-    normalization, if a reference is neither a number nor a class name, or if there are references but none is a number.
+    The keys of `places` are the values found in the column: numbers, or a mix of numbers and class names. Returns an
+    empty set if two names are equal after normalization, if a value is neither a number nor a class name, or if there
+    are values but none is a number.
     """
     positions = tuple(map(str, range(len(names))))
     are_distinct = len(set(map(label_key, names))) == len(names)

@@ -58,7 +58,10 @@ def warn_of_labels(
 
 
 def _warn_of_names_in_card(labels: LabelSet, path: str, form: RecordForm) -> None:
-    """Warn if only the card of a Hub dataset has the names of its classes, as for files of JSON Lines or CSV."""
+    """Warn if a Hub dataset's labels are numbers, and only its dataset card has the class names.
+
+    That happens with JSON Lines and CSV files. The warning gives the `--labels` flag that uses the names.
+    """
     if labels.values or not hub.is_name(path) or os.path.exists(path):
         return
     column = source_column(form.open(path)[0], str(labels.column), form)
@@ -74,7 +77,7 @@ def _warn_of_names_in_card(labels: LabelSet, path: str, form: RecordForm) -> Non
 def _warn_of_unused_names(
     labels: LabelSet, path: str, form: RecordForm, read_row: Callable[[Record, RecordForm], Record]
 ) -> None:
-    """Warn if a column of the file has one name for each of the labels' numbers."""
+    """Warn if the class labels are numbers, and another column of the file has exactly one name for each number."""
     file = form.open(path)
     rows = sorted(random.Random(0).sample(range(len(file)), min(len(file), _MOST_COMPARED)))
     records = [record for _, _, record in read_records(file, rows, form, read_row)]

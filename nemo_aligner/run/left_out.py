@@ -53,7 +53,8 @@ def warn_of_left_out(data: Any, tokenizer: Any) -> None:
 def warn_of_long_answers(data: Any, tokenizer: Any, max_length: int) -> None:
     """Warn if the SFT warm-up teaches an answer that does not fit into a sampled response of `max_length` tokens.
 
-    The warning names the longest one. Labels are left to `warn_of_long_labels`. `data` is the section `model.data`.
+    The warning names the longest answer. Class labels are not checked here, but in `warn_of_long_labels`. `data` is
+    the section `model.data`.
     """
     if data.data_impl == "rollouts":
         return
@@ -74,7 +75,10 @@ def warn_of_long_answers(data: Any, tokenizer: Any, max_length: int) -> None:
 def _answer_lengths(
     file: PromptFile, targets: Targets, seq_length: int, skipped: Collection[str]
 ) -> Iterator[tuple[str, int]]:
-    """Yield the place and token count of each answer that SFT trains on, beginning with the longest text."""
+    """Yield the location in the file and the token count of the longest reference answers, most characters first.
+
+    Answers in `skipped` are left out, and so are those that exceed `seq_length` tokens together with their prompt.
+    """
     answers = ((row, Message.parse(file.answer(row))) for row in _spaced_rows(file))
     sizes = {row: len(f"{x.inline}{x.fields.get('tool_calls')}") for row, x in answers if x.inline not in skipped}
     for row in heapq.nlargest(_MOST_TOKENIZED, sizes, key=sizes.__getitem__):
@@ -131,10 +135,11 @@ def _count_invalid_answers(file: PromptFile, schema: str) -> None:
 def _count_too_long(
     of_all: str, size: int, place_of: Callable[[int], str | None], seq_length: int, step: int = 1
 ) -> None:
-    """Warn of how many of `size` candidates exceed `seq_length` tokens; for many, the count is estimated.
+    """Warn that SFT leaves out the rows or responses that exceed `seq_length` tokens, and say how many there are.
 
-    `place_of` returns a candidate's location if it is too long, and otherwise None. Each candidate stands for `step`
-    rows. `of_all` is the total in words, such as "500 responses".
+    There are `size` candidates, and each stands for `step` rows; of many candidates, only a sample is measured.
+    `place_of` takes a candidate's index and returns its location in the file if it is too long, and otherwise None.
+    `of_all` is the total in words, such as "500 responses".
     """
     tried: Sequence[int] = sorted(random.Random(0).sample(range(size), min(size, _MOST_TOKENIZED)))
     places: list[str] = []
@@ -182,6 +187,9 @@ def _prompt(record: dict, targets: Targets) -> Prompt:
 
 
 def _length(rollout: Rollout, targets: Targets) -> int:
-    """Return the token count of a rollout with its prompt. Only an episode has its prompt tokenized already."""
+    """Return the token count of a rollout together with its prompt.
+
+    The prompt is tokenized here, unless the rollout is a multi-turn episode, which has these tokens already.
+    """
     num_before = len(rollout.before) or len(prompt_ids(rollout.prompt.record["text"], targets.tokenizer))
     return num_before + len(rollout.response)

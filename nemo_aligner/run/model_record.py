@@ -1,4 +1,4 @@
-"""Records a run's generation settings for the report's snippet, and its validation scores for the model card."""
+"""Records a run's generation settings for the report's code example, and its validation scores for the model card."""
 
 import json
 from pathlib import Path
@@ -16,9 +16,9 @@ from nemo_aligner.words import counted, step_name
 
 
 def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
-    """Save the prompt and the `generate` arguments for the model with this config, for the report's snippet.
+    """Save the training prompt and the `generate` arguments in `log_dir`, for the HTML report's inference example.
 
-    `output` is where the run exports the model, if it does.
+    `cfg` is the model's config. `output` is where the run exports the model, if it does.
     """
     arguments = {"max_new_tokens": cfg.rs.length_params.max_length, **suggested_sampling(cfg)}
     arguments |= {"stop_strings": strings} if (strings := stop_strings_of(cfg)) else {}
@@ -27,7 +27,10 @@ def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
 
 
 def scores_in_words(trainer: RSTrainer) -> str:
-    """Return a JSON list of sentences on the first and latest validation, and on the warm-up's share of the gain."""
+    """Return a JSON list of sentences with the scores of the run's first and latest validation.
+
+    Further sentences say how much of the improvement came from the SFT warm-up, if there was one.
+    """
     validations = trainer.monitor.held_out.validations
     ends = [*validations[:1], *validations[1:][-1:]]
     shares = shares_of_gain(

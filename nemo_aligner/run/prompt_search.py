@@ -32,7 +32,8 @@ _VARIABLES = "template variables that differ between the rows"
 def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> SharedPrompt:
     """Return the parts of the prompt that all training rows share, and check them before the model is loaded.
 
-    Warns if the model was exported with `--with-prompt`, since training starts from its plain chat template.
+    Warns if the starting model was exported with `--with-prompt`, since training uses its chat template without the
+    prompt that the export added.
 
     Args:
         model: the archive or folder with the tokenizer.
@@ -54,10 +55,11 @@ def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> S
 
 
 def find_shared_prompt(config: RunConfig, tokenizer: Any, reads_all: bool) -> SharedPrompt:
-    """Return the system message, example turns, wording and template variables that all training rows share.
+    """Return the system message, few-shot turns, text around the user message and template variables of all rows.
 
-    Without `reads_all`, a large prompt file is only sampled, unless its rows share turns, which another row may lack.
-    `tokenizer` is in NeMo's wrapper.
+    Only what all training rows share is returned, along with the parts that no chat template could add. Without
+    `reads_all`, only a sample of a large prompt file is read, unless the sampled rows share few-shot turns or a system
+    message, which another row may lack. `tokenizer` is in NeMo's wrapper.
     """
     data, environment = config.values.model.data, config.settings.model.rs.environment
     if data.data_impl == "mmap":
@@ -80,7 +82,10 @@ def find_shared_prompt(config: RunConfig, tokenizer: Any, reads_all: bool) -> Sh
 
 
 def _prompts(path: str, form: RecordForm, needs_all: Callable[[], bool]) -> Iterator[tuple[dict, _Place]]:
-    """Yield the record and the place of random rows of a prompt file, and then of all others if `needs_all` holds."""
+    """Yield the record of each row in a random sample of a prompt file, with a function that returns its location.
+
+    If `needs_all()` is true after the sample, all other rows follow.
+    """
     file = PromptFile(path, form)
 
     def read_rows(rows: list[int]) -> Iterator[tuple[dict, _Place]]:
@@ -93,10 +98,11 @@ def _prompts(path: str, form: RecordForm, needs_all: Callable[[], bool]) -> Iter
 
 
 def _conversations(path: str, form: RecordForm) -> Iterator[tuple[dict, _Place]]:
-    """Yield a record and its location for each response in a rollout file.
+    """Yield a prompt record for each response in a rollout file, with a function that returns its location.
 
-    Unless this library sampled the response, its turns are appended to the record's messages. This is needed because
-    the reader puts example turns into the response if they have weights or if all assistant turns are trained on.
+    Unless this library sampled the response, the response's turns are appended to the record's messages. This is needed
+    because the file's reader puts few-shot turns into the response if they have weights or if all assistant turns are
+    trained on.
     """
     file = RolloutFile(path, form)
     for record in map(file.__getitem__, range(len(file))):
@@ -123,7 +129,11 @@ class _Search:
         self._num_earlier = Counter[int]()  # chats, by their number of turns before the last user message
 
     def add_columns(self, path: str) -> None:
-        """Note the wording with which the first row of a file becomes a message, and the columns that it joins."""
+        """Record the fixed text that a `--columns` template puts before and after the user's message in this file.
+
+        Only the first row is read. A template with several fields is recorded as something that no chat template can
+        add, and a message that joins several columns as something that a client has to send itself.
+        """
         row, columns = self._form.open(path)[0], []
         with contextlib.suppress(ValueError):  # some rows with responses are no prompts by themselves
             columns = [name for name in read(row, self._form)[1].columns if name not in ("system", "system_prompt")]
@@ -136,7 +146,10 @@ class _Search:
             self._remarks["a message that joins several columns"] = f"{', '.join(columns)}, as the report shows"
 
     def add_row(self, record: dict, place: _Place) -> None:
-        """Narrow the shared prompt to what this row has in common with the earlier rows, and record any obstacles."""
+        """Narrow the shared system message and few-shot turns to what this row has in common with the earlier rows.
+
+        Also record anything in the row that no chat template could add, such as tools or another system message.
+        """
         messages = record.get("messages")
         if not messages or (not self._form.legacy_reading and is_whole_prompt(record, self._tokenizer)):
             self._add_obstacle(RAW_TEXT, "as in", place)
@@ -163,7 +176,7 @@ class _Search:
             self._add_obstacle("a wording that only some rows have", "it is missing in", place)
 
     def shares_turns(self) -> bool:
-        """Return whether the rows so far share example turns, or a system message other than the run's own."""
+        """Return whether the rows so far share few-shot turns, or a system message that is not `--system-prompt`."""
         has_system = self._system not in (None, self._form.system_prompt) and _SYSTEM not in self.obstacles
         return bool(self._examples) or has_system
 
@@ -172,7 +185,7 @@ class _Search:
             self.obstacles[name] = f"{detail} {place()}"
 
     def result(self) -> SharedPrompt:
-        """Return what all rows share."""
+        """Return the parts of the prompt that all added rows share, with notes on the parts that differ."""
         num_longer = sum(count for length, count in self._num_earlier.items() if length > len(self._examples))
         if num_longer:
             counts = f"in {num_longer:,} of {self._num_earlier.total():,} compared rows"

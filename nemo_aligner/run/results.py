@@ -160,7 +160,9 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
 
 
 def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) -> str | None:
-    """Return the command that compares the original model with the export, or without one with the run's best model.
+    """Return the `megatron-rs evaluate` command that compares the original model with the trained one.
+
+    The trained model is the export at `output` or, if there is no complete export, the run's best model.
 
     Returns None unless `megatron-rs train` has saved the run's settings, and they name its reward functions.
     """
@@ -179,9 +181,10 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
 def _how_to_continue(
     settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: list[str], adds_sft: bool = False
 ) -> str:
-    """Return the command or advice that trains for as many steps again. `export` has the flags of the output.
+    """Return a command, or advice in words, with which the user continues the run for as many steps again.
 
-    With `adds_sft`, it repeats the warm-up on the next rows, and then the steps of rejection sampling.
+    With `adds_sft`, the command repeats the SFT warm-up on the next rows, and then the steps of rejection sampling.
+    `export` has the flags that export the model, such as `--output`.
     """
     file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
     if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):

@@ -12,9 +12,9 @@ from nemo_aligner.terminal import show_error
 
 @contextlib.contextmanager
 def exit_on_reward_error() -> Iterator[None]:
-    """Turn a `RewardError` into its one line on rank 0's stderr and exit code 1.
+    """Catch a `RewardError` in the `with` block, print its message on rank 0's stderr, and exit with code 1.
 
-    If a user's function raised in this process, its traceback precedes that line.
+    If a user's reward function raised in this process, its traceback precedes the message.
     """
     try:
         yield

@@ -60,7 +60,10 @@ def warn_of_misreading(
 
 
 def _has_raw_text(path: str, form: RecordForm) -> bool:
-    """Return whether the first prompt is a column `text` that is not a rendered chat, and that no mapping names."""
+    """Return whether the file's first prompt is plain text from a column `text`, which bypasses the chat template.
+
+    Returns False if the text is an already rendered chat, or if `--columns` maps `text` explicitly.
+    """
     file = form.open(path)
     if "text" not in file.columns or "text" in dict(form.columns):
         return False
@@ -69,7 +72,7 @@ def _has_raw_text(path: str, form: RecordForm) -> bool:
 
 
 def model_may_reason(model: str | Path, example: str, form: RecordForm) -> bool:
-    """Return whether the model's chat template or the `example` prompt has a place for reasoning.
+    """Return whether the model may reason before it answers, judged by its chat template and the `example` prompt.
 
     `model` is an archive or a Hugging Face folder. Returns True if its tokenizer cannot be read on its own.
     """
@@ -103,8 +106,8 @@ def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
 def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) -> None:
     """Render a file's responses with the chat template, which raises ConfigError if it rejects one.
 
-    Plain responses are tried only for rows that represent the file's chat shapes. Every transcript is tried, since its
-    tool calls and its reasoning must parse back.
+    Plain-text responses are tried only for a few rows that represent each structure of chat in the file. Every response
+    with its own messages or reasoning is tried, since its tool calls and its reasoning must parse back.
     """
     shapes, transcripts = ChatShapes(), set()
     for row in range(len(file)):
@@ -121,7 +124,7 @@ def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) 
 
 
 def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
-    """Return the model's tokenizer, or None if it cannot be read on its own.
+    """Return the model's tokenizer, or None if the tokenizer cannot be loaded without building the model.
 
     Warns of `chat_template_kwargs` that the model's chat template does not use.
     """

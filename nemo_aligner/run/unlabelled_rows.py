@@ -25,14 +25,16 @@ def find_labelled_column(
     targets: Collection[str] = (),
     must_keep: bool = False,
 ) -> str | None:
-    """Return the ClassLabel column that has rows without a label and is read as a reference, and warn of these rows.
+    """Return the name of a ClassLabel column that has unlabelled rows (-1) and that a reward or SFT reads.
+
+    The caller leaves out these rows; this function warns of them.
 
     Returns None if there is no such column, so a reward that ignores the labels keeps all prompts.
 
     Args:
         given: the entries of `--labels`. All rows are kept if the labels are turned off, or if -1 is given a name.
         targets: the keys of a record from which SFT learns.
-        must_keep: the command resumes work that was begun with these rows, so they only get a warning.
+        must_keep: the command resumes work that was begun with these rows, so only warn of them, and return None.
 
     Raises:
         ConfigError: if no row of a file has a label.
@@ -74,7 +76,10 @@ def _keys_of(file: RecordFile, column: str, form: RecordForm) -> set[str]:
 
 
 def _keys_read(sources: Iterable[RewardSource], keys: Collection[str]) -> tuple[set[str], set[str]]:
-    """Return the keys that the rewards name explicitly, and the keys that they may read from a record with `keys`."""
+    """Return two sets of record keys: those that the reward functions name explicitly, and those that they may read.
+
+    `keys` are the keys that a record has. The functions are loaded to inspect their signatures.
+    """
     with UserCode() as user_code:
         functions = [user_code.function(source).signature for source in sources]
     named = {key for function in functions for key in function.record_keys}

@@ -39,7 +39,7 @@ def warn_of_untrained_parts(model: Any, tokenizer: Any) -> None:
 
 
 def _of_equal_answers(file: RolloutFile, num_kept: int) -> Iterator[str]:
-    """Yield a warning if prompts have more answers than are kept, and no reward says which are the best."""
+    """Yield a warning if SFT drops answers because prompts have more than `num_kept`, and all rewards are equal."""
     groups = [[each for each in file[row]["rollouts"] if SCHEMA_ERROR not in each] for row in range(len(file))]
     sizes, rewards = list(map(len, groups)), {answer["reward"] for group in groups for answer in group}
     if len(rewards) == 1 and (count := sum(max(0, size - num_kept) for size in sizes)):
@@ -120,7 +120,7 @@ def _is_answer(message: dict) -> bool:
 
 
 def _is_rendered(role: str, key: str, tokenizer: Any) -> bool:
-    """Return whether the model's chat template shows this key of a message."""
+    """Return whether the model's chat template renders the value of `key` in a message with this `role`."""
     if not has_chat_template(tokenizer):
         return False
     message = {"role": role, "content": "text", key: MARK}

@@ -53,7 +53,7 @@ class UserCode(contextlib.ExitStack):
         return {identity: process.signature for identity, (_, process) in self._functions.items()}
 
     def adopt(self, signatures: Signatures) -> None:
-        """Use the first rank's signatures of the reward functions, so that this rank loads only those that it calls."""
+        """Use the reward function signatures that the first rank found, so that this rank loads only those it calls."""
         self._adopted = signatures
 
     def function(self, source: RewardSource) -> FunctionProcess:
@@ -74,18 +74,19 @@ class UserCode(contextlib.ExitStack):
         return process
 
     def keep_tag_choices_in(self, folder: Path, may_save: bool) -> None:
-        """Make the reward functions requested so far use the opening-tag choices that are saved in a run's `folder`.
+        """Load from a run's `folder` whether each reward function should get the opening reasoning tag (`<think>`).
 
-        With `may_save`, they also write their new findings there; see `TagChoice.keep_in`.
+        This applies to the reward functions that were requested so far. With `may_save`, decisions that are made later
+        are written to the folder too; see `TagChoice.keep_in`.
         """
         for _, process in self._functions.values():
             process.keep_tag_choice_in(folder, may_save)
 
     def reward_columns(self, sources: Collection[RewardSource], record: dict) -> list[str]:
-        """Return the `candidate_columns` that these rewards read from a prompt's record.
+        """Return the columns of a prompt's record that these rewards read and that may hold the reference answer.
 
-        The result is empty if any reward takes a label set. Such graders read the usual columns, and cannot be started
-        before the set is known.
+        The result is empty if a reward reads `answer`, or takes the set of class labels. Graders that take the labels
+        read the usual columns, and cannot be started before the labels are known.
         """
         if any(source.reads_labels for source in sources):
             return []
@@ -106,7 +107,7 @@ class UserCode(contextlib.ExitStack):
         return self._tools[1]
 
     def reward_sources(self, scoring: Scoring) -> dict[str, RewardSource]:
-        """Return the configured rewards by name, with the environment's own reward if that is added."""
+        """Return the configured rewards by name, with the environment's `get_reward` if that counts towards the sum."""
         settings = scoring.environment
         sources, tools = dict(scoring.sources), self.tools(scoring)
         return self.with_environment_reward(sources, tools, settings.reward_weight, settings.add_reward)
@@ -114,9 +115,10 @@ class UserCode(contextlib.ExitStack):
     def with_environment_reward(
         self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: AddReward
     ) -> dict[str, RewardSource]:
-        """Return the rewards `sources`, with the environment's own reward added where it applies.
+        """Return the rewards `sources`, plus the environment's `get_reward` if it has one that is to be added.
 
-        `weight` and `is_added` are the settings `reward_weight` and `add_reward` of `EnvironmentSettings`.
+        `weight` is the weight of `get_reward` in the sum; 0 leaves it out. `is_added` is the setting `add_reward`. If
+        that is undecided, the weight and the code of the reward functions decide.
 
         Raises:
             ConfigError: if there is no reward.
@@ -134,9 +136,10 @@ class UserCode(contextlib.ExitStack):
         return with_environment_reward(sources, weight) if is_added else sources
 
     def reward_rules(self, scoring: Scoring) -> dict[str, object]:
-        """Return the effective values, by dotted key, of each reward's `sees` and the environment's `add_reward`.
+        """Return the effective values, by dotted key, of the reward settings that the user may leave undecided.
 
-        The user may leave these settings undecided; they then follow from the code of the rewards.
+        They are each reward function's `sees` (whether it gets the reasoning or only the answer), and the environment's
+        `add_reward` (whether its `get_reward` is added). Undecided values follow from the code of the rewards.
         """
         sources, tools = self.reward_sources(scoring), self.tools(scoring)
         functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]
@@ -150,15 +153,16 @@ class UserCode(contextlib.ExitStack):
     def reward_in_words(
         self, sources: Mapping[str, RewardSource], tools: EnvironmentPool | None, schema: str
     ) -> RewardLines:
-        """Return a function that yields the header lines on the rewards: their weighted sum and what each one sees.
+        """Return a function that yields the lines on the rewards for the header that a command prints at its start.
 
-        The function takes `may_reason` and `num_responses`, the last two arguments of `formula.reward_in_words`.
+        The lines give the weighted sum, and say whether each reward gets the reasoning. The returned function takes
+        `may_reason` and `num_responses`, the last two arguments of `formula.reward_in_words`.
         """
         functions = {name: self.function(each).signature for name, each in sources.items() if each.target}
         return partial(reward_in_words, sources, functions, tools is not None and tools.has_reward, schema)
 
     def close_tools(self) -> None:
-        """End the tools' processes; the pool's attributes stay readable."""
+        """End the processes that run the tools. The attributes of their process pool stay readable."""
         pool = self._tools and self._tools[1]
         if pool is not None:
             pool.close()
@@ -166,14 +170,16 @@ class UserCode(contextlib.ExitStack):
     def try_out(
         self, scoring: Scoring, records: Records, tokenize: Tokenize | None = None, scores: bool = True
     ) -> dict[str, FunctionProcess]:
-        """Try the tools and reward functions on real prompts, and return the functions by their names in messages.
+        """Try the tools and reward functions on real prompts, and return the process of each reward function.
+
+        The result is keyed by the name that error messages use for the reward.
 
         Args:
             tokenize: without it, functions that depend on the tokenizer are not called yet.
             scores: whether this rank will score responses; if not, no function is loaded or called.
 
         Raises:
-            ConfigError: one line with the function, the place and the fix.
+            ConfigError: one line with the reward function, the prompt's location and the fix.
         """
         sources, tools = self.reward_sources(scoring).values(), self.tools(scoring)
         functions = {_in_words(each.key, each.target): self.function(each) for each in sources if each.target}
