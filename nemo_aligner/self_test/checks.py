@@ -29,7 +29,7 @@ class Checks(Service):
     """The worker service whose methods are the self-test's checks. Each check works in an empty folder."""
 
     def compare(self, folder: Path, kind: str, precision: str) -> Outcome:
-        """Check sampling and training of a tiny model of this `kind` against transformers; see `comparison.compare`.
+        """Check that a tiny "dense" or "MoE" model (`kind`) samples and trains with the same results as transformers.
 
         The check also fails if a kernel or a CUDA graph was replaced by a slower fallback.
         """
@@ -95,7 +95,7 @@ class Checks(Service):
         return Outcome(are_finite and has_changed, [f"the weights {state if are_finite else 'are not finite'}"])
 
     def communicate(self, folder: Path, rank: int, world_size: int, backend: str) -> Outcome:
-        """Check an all-reduce and a send to the next rank, among the processes that were given this folder."""
+        """Check an all-reduce and a send to the next rank, as one of `world_size` processes that meet in `folder`."""
         import torch
         import torch.distributed as dist
 

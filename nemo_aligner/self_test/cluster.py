@@ -22,8 +22,8 @@ _NUM_REDUCED = 2**22  # float32 numbers
 def check_cluster(meeting: Meeting) -> dict[str, Outcome]:
     """Check the hosts' shared folder, package versions and all-reduce, and return each check's outcome by its name.
 
-    The folder that is tested is the working directory. Collective over the meeting. Raises ConfigError if the ranks
-    cannot connect, as the start of a run does.
+    The folder that is tested is the working directory. All ranks of the job must call this. Raises ConfigError if
+    the ranks cannot connect, as launching a run does.
     """
     facts = {f"the version of {name}": importlib.metadata.version(name) for name in _PACKAGES}
     report = compare_hosts(meeting, Path.cwd(), facts, lambda *_: ("no run should be written there", False))

@@ -121,7 +121,11 @@ def _reference(
 
 
 def _error_of_draws(policy: Any, rollouts: Sequence[Rollout], probabilities: Sequence[torch.Tensor]) -> float:
-    """Return the mean distance of a sampled token's random number from that token's interval of the reference CDF."""
+    """Return how far the sampled tokens are from those that the reference `probabilities` would give, on average.
+
+    For each token, this is the distance of the uniform random number that drew it from the token's interval of the
+    reference CDF. It is 0 if the reference would have drawn the same token.
+    """
     distances = []
     for rollout, of_tokens in zip(rollouts, probabilities, strict=True):
         allowed = of_tokens[:, : policy.tokenizer.vocab_size].double()

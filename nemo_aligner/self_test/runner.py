@@ -17,9 +17,10 @@ Request = tuple  # a method of `Checks` and its arguments after the folder
 
 
 def checks_for_this_machine() -> dict[str, list[Request]]:
-    """Return the checks that suit this machine by name, each as a list with one request per process.
+    """Return the self-test's checks that suit this machine, by name.
 
-    The models run on the first visible GPU.
+    Each check is a list with one tuple per process: the name of a method of `Checks`, and its arguments. The models run
+    on the first visible GPU.
     """
     num_gpus = torch.cuda.device_count()
     name, precision = ("bf16", "bf16") if num_gpus and not lacks_bf16() else ("float32", "32")

@@ -23,9 +23,10 @@ KINDS: dict[str, dict[str, Any]] = {
 
 
 def save_tiny_model(folder: Path, kind: str, **changes: object) -> Path:
-    """Write a model of one of `KINDS`, with `changes` to its config.
+    """Write a tiny Hugging Face model with random weights, and its tokenizer, to `folder`; return the folder.
 
-    Each byte is a token. The float32 weights are exact in bf16.
+    `kind` is "dense" or "MoE", and `changes` override its config. Each byte is a token. The float32 weights are exact
+    in bf16.
     """
     vocabulary = {token: number for number, token in enumerate([_END, *sorted(pre_tokenizers.ByteLevel.alphabet())])}
     tokenizer = Tokenizer(models.BPE(vocabulary, []))
