@@ -58,7 +58,7 @@ class Position:
     def is_at_start_of_epoch(self) -> bool:
         """Whether both the step count and the count of consumed prompts are at an epoch boundary.
 
-        The two counts differ once an override has drawn further prompts.
+        The two counts differ once a subclass of the trainer has drawn extra prompts within a step.
         """
         positions = self.step + self._num_steps_before, self.consumed_samples // self.num_prompts_per_step
         return not any(position % self.num_steps_per_epoch for position in positions)
@@ -69,10 +69,10 @@ class Position:
 
     @contextlib.contextmanager
     def _counting_prompts(self) -> Iterator[Callable[[int], None]]:
-        """Context manager that yields `count(n)`: exactly n prompts have been consumed since it was entered.
+        """Yield a function `count(n)` that sets `consumed_samples` to its value on entering the block, plus n.
 
-        `generate` and `generate_rollouts` each count their prompts, since scripts call both. A caller's count
-        replaces that of the methods which it has called, and after an exception nothing is counted.
+        The trainer's `generate` and `generate_rollouts` each count their prompts, since scripts call both. The count of
+        an outer block replaces the counts of inner blocks. If the block raises, `consumed_samples` is restored.
         """
         before = self.consumed_samples
 
@@ -92,9 +92,10 @@ class Position:
             self.max_steps = min(self.max_steps, self.num_sft_steps + limit)
 
     def _fit_time_budget(self, num_steps: int, seconds: float) -> None:
-        """Lower `max_steps` to the last step that fits in `max_minutes`, if that limit is set.
+        """Lower `max_steps` to the last step that fits in the time budget `max_minutes`, if there is such a budget.
 
-        The pace is estimated from `num_steps` having taken `seconds`. Collective over the job.
+        The pace is estimated from `num_steps` having taken `seconds`. If the time ends before the first step of
+        rejection sampling, the run is made to pause instead of finishing. Collective over the job.
         """
         if self.loop_settings.max_minutes is None:
             return
@@ -149,8 +150,8 @@ class Position:
     def load_state_dict(self, state_dict: dict) -> None:
         """Restore the counters and the data loader's position from a checkpoint. All ranks must pass the same counters.
 
-        With the `settings` of the run that saved them, the position in the prompts is exact, even if that run took
-        another number of prompts a step.
+        If `state_dict` also has the saving run's `settings`, the position in the prompts is exact, even if that run
+        took another number of prompts per step.
 
         Raises:
             ValueError: if ranks disagree.
@@ -170,7 +171,7 @@ class Position:
         self._report_other_step_size(state_dict, num_skipped)
 
     def _report_other_step_size(self, state_dict: dict, num_skipped: int) -> None:
-        """Warn if the step size does not fit the checkpoint's position in the prompts."""
+        """Warn if resuming with the current number of prompts per step skips prompts, or leaves no step to train."""
         key = assigned("model.rs.num_rollout_samples", self.num_prompts_per_step)
         if self.epoch >= self.loop_settings.max_epochs and has_other_step_size(state_dict, self.num_prompts_per_step):
             log.warning(

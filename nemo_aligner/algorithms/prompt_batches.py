@@ -15,7 +15,7 @@ _Batch = list[dict] | dict  # a dataset's items, or these collated
 class PromptStream:
     """An iterator over a data loader's micro-batches that starts the next epoch when the current one ends.
 
-    It continues past the epoch because an override may draw further prompts.
+    It continues past the epoch because a subclass of the trainer may draw extra prompts.
 
     Attributes:
         num_drawn: the number of micro-batches returned so far.

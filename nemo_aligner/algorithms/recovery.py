@@ -42,16 +42,16 @@ class Recovery:
         )  # fmt: skip
 
     def note_saved(self, step: int, callback: Any, is_train_end: bool) -> None:
-        """Record `step` as the last saved step, if the callback keeps the last checkpoint or training has ended."""
+        """Record `step` as the last saved step, if the checkpoint `callback` has `save_last` or training has ended."""
         if _keeps_last_checkpoint(callback) or is_train_end:
             self._saved_step = step
 
     @contextlib.contextmanager
     def supervising(self, position: Position, callback: Any) -> Iterator[None]:
-        """Defer signals and write checkpoints in the background while the block runs all steps.
+        """Defer termination signals and write checkpoints in the background while the block runs the training loop.
 
-        On entry, the journals of steps after the current one are dropped, and existing objects are exempted from
-        garbage collection.
+        On entry, the rollouts that were saved for steps after the current one are dropped, and existing objects are
+        exempted from garbage collection.
         """
         self._saved_step = position.step
         self.unscored.drop_later(position.step)
@@ -66,9 +66,10 @@ class Recovery:
     def saving_on_early_end(
         self, position: Position, callback: Any, save: Callable[..., None], finish_inference: Callable[[], None]
     ) -> Iterator[None]:
-        """Call `save` if the block ends the run early with unsaved steps, and print why and where the model is.
+        """Save a checkpoint of unsaved steps with `save` if a signal, an error or a time limit ends the block early.
 
-        After an `OutOfMemory` other than `OutOfMemoryOnAllRanks`, nothing is saved; the error says where the model is.
+        Print why the run ended and where its model is saved; exceptions are re-raised. After an `OutOfMemory` other
+        than `OutOfMemoryOnAllRanks`, nothing is saved, and the error's message says where the last saved model is.
         """
 
         def end_early(reason: str, has_saved_rollouts: bool = False) -> None:
@@ -78,7 +79,7 @@ class Recovery:
                 save(is_train_end=not _keeps_last_checkpoint(callback))
                 advance_save(callback, wait=True)
             left = _place_of_model(position.step, callback)
-            is_repeated = position.step == 0 or _keeps_last_checkpoint(callback)  # or else the next start skips it
+            is_repeated = position.step == 0 or _keeps_last_checkpoint(callback)  # or else a resumed run skips it
             if has_saved_rollouts and is_repeated:
                 left += "; the responses sampled so far are saved"
             note(f"{reason}; {left}")
@@ -103,7 +104,10 @@ class Recovery:
 
     @contextlib.contextmanager
     def keeping_rollouts(self, position: Position, state: StepState) -> Iterator[None]:
-        """Save the step's rollouts for the next start if the block runs out of memory, and re-raise the error."""
+        """Save the step's rollouts for a resumed run if the block runs out of memory, and re-raise the error.
+
+        The rollouts are not saved if the run would resume from an earlier step, which has other weights.
+        """
         num_updates = position.rs_optimization_step
         try:
             with explaining_out_of_memory("training"):
@@ -113,7 +117,7 @@ class Recovery:
             if state.first_rollouts is None:
                 raise
             if is_ahead and not isinstance(error, OutOfMemoryOnAllRanks):
-                raise  # the next start begins at an earlier step, with other weights
+                raise  # a resumed run begins at an earlier step, with other weights
             where = self.unscored.save("train", position.step, state.first_rollouts)
             if is_ahead and position.rs_optimization_step > num_updates:
                 where += "; the checkpoint includes some of the unfinished step's optimizer steps"

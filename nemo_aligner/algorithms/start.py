@@ -17,7 +17,7 @@ from nemo_aligner.monitoring.monitor import Monitor
 
 @dataclass(frozen=True)
 class Start:
-    """One start of a new or resumed run, which does the setup of the trainer's `fit`.
+    """The setup of the trainer's `fit` for one launch of a new or resumed run.
 
     Attributes:
         callback: the checkpoint callback.
@@ -48,7 +48,12 @@ class Start:
             yield
 
     def begin_or_resume(self, run_validation: Callable[[], dict | None]) -> None:
-        """Run the first validation, or what an earlier start left undone after its last step."""
+        """Do the work that precedes the training loop, and print a note if no step is left to train.
+
+        A new run validates its starting model, if that is configured. A resumed run catches up on what its previous
+        launch left undone after the last step: a validation and the checkpoint that follows it, or the final model
+        archive.
+        """
         position, step, loop = self.position, self.position.step, self.position.loop_settings
         is_validation_pending = step > 0 and self.recovery.unscored.is_pending("val", step)
         self.monitor.resume(step, repeats_validation=step == 0 or is_validation_pending)

@@ -44,7 +44,7 @@ class StepState:
     Attributes:
         shortcuts: None outside a step of `fit`, where a script calls the trainer's methods itself.
         num_samplings: the calls of `generate` within `fit`; each has its own random numbers.
-        first_rollouts: the first call's rollouts, which are saved for the next start if training runs out of memory.
+        first_rollouts: the first call's rollouts, which are saved for a resumed run if training runs out of memory.
         unlogged: the latest call's rollouts, which are logged even if the step fails.
         skipped: the indices of the prompts that `selection.skip_unsolved` leaves out, by their latest sampling.
         samples: each sampling's rollouts and selection, until the step is logged.
@@ -67,13 +67,13 @@ class StepState:
         return self.shortcuts is not None
 
     def take_samples(self) -> list[SampledStep]:
-        """Return the step's samples for the caller to log, and clear `samples` and `unlogged`."""
+        """Return the step's rollouts and selections for the caller to log, and clear `samples` and `unlogged`."""
         samples, self.samples, self.unlogged = self.samples, [], None
         return samples
 
     @contextlib.contextmanager
     def logging_on_error(self, log: RolloutLog) -> Iterator[None]:
-        """Write the `unlogged` rollouts to `log` if the block raises, then discard the step's samples and re-raise."""
+        """If the block raises, write the rollouts that are not yet logged to `log`, clear `samples`, and re-raise."""
         try:
             yield
         except BaseException:

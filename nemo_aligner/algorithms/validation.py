@@ -40,9 +40,9 @@ class Validator:
     @timed("validation_time")
     @timed("validation")
     def run(self, run_validation: Callable[[], dict | None]) -> None:
-        """Call `run_validation` from within `fit`, log the metrics that it returns, and check for early stopping.
+        """Call `run_validation`, log the metrics that it returns, and check for early stopping. Used by `fit`.
 
-        The metrics are logged only after the call, so that an override can change them.
+        The metrics are logged only after the call, so that a subclass's `run_validation` can change them.
         """
         self._logs_later = True
         try:
@@ -51,8 +51,9 @@ class Validator:
             self._logs_later = False
 
     def begin(self) -> None:
-        """Show that a validation has begun. Within `fit`, first log an earlier validation that is still unlogged.
+        """Show in the progress display that a validation has begun.
 
+        Within the trainer's `fit`, first log an earlier validation that is still unlogged.
         Called at the start of `run_validation`.
         """
         if self.monitor.has_unlogged_validation and self._logs_later:  # an override validates again
@@ -60,10 +61,13 @@ class Validator:
         self.monitor.progress.begin("validation")
 
     def read(self, dataloader_iter: Iterator, num_microbatches: int, dataset: Any) -> list[list[Prompt]]:
-        """Return this replica's validation prompts, by micro-batch. Raise PromptError if one cannot be read."""
+        """Read and return this replica's validation prompts, one list per micro-batch.
+
+        If a prompt cannot be read, record that this step's validation is still due, and raise PromptError.
+        """
         try:
             batches = read_prompts(dataloader_iter, num_microbatches, dataset)
-        except PromptError:  # the step counts as done: the next start has to know that its validation is missing
+        except PromptError:  # the step counts as done: a resumed run has to know that its validation is missing
             self.unscored.save("val", self.position.step, [])
             raise
         for prompt in (prompt for prompts in batches for prompt in prompts):
@@ -71,9 +75,9 @@ class Validator:
         return batches
 
     def sample(self, batches: list[list[Prompt]], num_rollouts: int, acceptance: Acceptance | None) -> Measurement:
-        """Sample and score `num_rollouts` responses per prompt; record their measurement in the monitor and return it.
+        """Sample and score `num_rollouts` responses per validation prompt, and return the statistics of the responses.
 
-        The sampling parameters of validation are used.
+        The statistics are also recorded in the monitor. The sampling parameters of validation are used.
         """
         step, model = self.position.step, self.model
         store = StepStore(self.monitor.rollout_log, self.unscored, "val", step)
@@ -85,9 +89,10 @@ class Validator:
         return measurement
 
     def finish(self, metrics: dict) -> dict:
-        """Return the validation metrics with the drift from the starting model added. Outside `fit`, also log them.
+        """Return the validation `metrics`, with metrics added for the drift from the starting model.
 
-        Called at the end of `run_validation`.
+        Outside the trainer's `fit`, also log the metrics and check for early stopping. Called at the end of
+        `run_validation`.
         """
         metrics = self.monitor.complete_validation(metrics)
         if not self._logs_later:

@@ -12,7 +12,7 @@ from nemo_aligner.sampling.selection import Selection
 
 
 def responses_to_validate(prompts: Sequence[Prompt], given: GivenRollouts, selection: Selection) -> list[Rollout]:
-    """Return the prompts' given responses that selection would train on, as rollouts of weight 1."""
+    """Return the responses stored in the prompts' records that `selection` would train on, as rollouts of weight 1."""
     counted = [prompt for prompt in prompts if not prompt.is_padding]
     rollouts = [given.rollout(prompt, number) for prompt in counted for number in range(len(prompt.record["rollouts"]))]
     return [replace(each, weight=1.0) for each in selection.choose(rollouts, step=0) if each.is_fit and each.weight > 0]
