@@ -87,7 +87,7 @@ class Backoff:
         self.num_halvings, self._warning, self._free = 0, warning, free
 
     def reduced(self, number: int, least: int = 1) -> int:
-        """Return `number`, halved once for each halving so far, but not to less than `least`."""
+        """Return `number`, halved once for each out-of-memory retry so far, but not to less than `least`."""
         return max(min(number, least), number >> self.num_halvings)
 
     def retry(
@@ -96,8 +96,9 @@ class Backoff:
         can_halve: Callable[[], bool] = lambda: False,
         undo: Callable[[], object] = lambda: None,
     ) -> T:
-        """Call `attempt` and return its result; after each out-of-memory error, free memory, halve, and call it again.
+        """Call `attempt` and return its result; after each out-of-memory error, free memory and call it again.
 
+        Each retry adds 1 to `num_halvings`, from which `attempt` is to derive a smaller batch size.
         `attempt` must not start collectives.
 
         Args:
@@ -120,7 +121,10 @@ class Backoff:
             has_freed = True
 
     def halve(self, undo: Callable[[], object]) -> None:
-        """Count one more halving after an out-of-memory error, call `undo`, and free memory. Warn the first time."""
+        """Count one more halving of the batch size after an out-of-memory error, call `undo`, and free memory.
+
+        The first call also logs a warning.
+        """
         if self.num_halvings == 0:
             place = f" (rank {torch.distributed.get_rank()})" if world_size() > 1 else ""
             warn_from_any_rank(self._warning + place)

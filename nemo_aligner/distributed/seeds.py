@@ -8,7 +8,7 @@ from megatron.core import parallel_state, tensor_parallel
 
 
 def seed_process(seed: int, step: int) -> None:
-    """Seed Python, NumPy, torch and Megatron's tracker from `seed`, `step`, the pipeline stage and the replica.
+    """Seed Python, NumPy, torch and Megatron's RNG tracker from `seed`, `step`, the pipeline stage and the replica.
 
     A resumed run then draws the same numbers as an uninterrupted one, although checkpoints hold no generator state.
     """
