@@ -19,8 +19,9 @@ class BlockManager:
         return self._num_users[page] > 1
 
     def allocate(self, number: int, highest: bool = False) -> list[int]:
-        """Allocate the `number` lowest (or `highest`) free pages and return them in ascending order.
+        """Allocate `number` free pages of the KV cache, and return their indices in ascending order.
 
+        The pages with the lowest indices are taken, or with `highest`, the pages with the highest indices.
         The list is empty if `number` is 0 or less.
         """
         if number <= 0:
@@ -37,7 +38,7 @@ class BlockManager:
                 self._num_users[page] += 1
 
     def free(self, pages: Iterable[int | None]) -> None:
-        """Drop one reference to each page, and free the pages that have none left.
+        """Drop one reference to each of these KV cache pages, and free the pages that have no reference left.
 
         None stands for a page that was freed before, and is skipped.
         """

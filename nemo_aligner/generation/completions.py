@@ -41,7 +41,7 @@ class Detokenizer:
         self._special_ids = {*getattr(getattr(tokenizer, "tokenizer", None), "all_special_ids", ()), *self._tag_ids}
 
     def attach(self, rollout: Rollout) -> Completion:
-        """Return the rollout's completion; if it has none yet, parse one and store it in the rollout."""
+        """Return the rollout's parsed text (`Completion`). If it is missing, parse it and store it in the rollout."""
         if rollout.completion is None:
             rollout.completion = self.parse(rollout)
         return rollout.completion
@@ -76,7 +76,11 @@ class Detokenizer:
         return completion
 
     def _with_calls(self, completion: Completion, raw: str, tools: Sequence[dict]) -> Completion:
-        """Return the completion with the tool calls that its turn makes in the chat template's format."""
+        """Parse tool calls from `raw`, the text of an assistant turn, and return the completion with these calls.
+
+        If a call is malformed, the completion is marked as such. If the chat template's call format cannot be parsed at
+        all, warn and return the completion unchanged.
+        """
         try:
             _, content, calls = TurnParser(self._tokenizer, tools).parse(raw, completion.prompt)
         except ConfigError as error:
@@ -88,9 +92,10 @@ class Detokenizer:
         return replace(completion, parsed_response=message if calls else None, call_parsing="parsed")
 
     def _decode(self, before: list[int], ids: list[int], is_end: bool) -> tuple[str, str, str]:
-        """Decode the turn `ids`, and return two texts without the stop string, and the stop string ("" if none).
+        """Decode an assistant turn's tokens `ids`, which follow `before`, and return (text, raw text, stop string).
 
-        The first text keeps only the special tokens that mark reasoning and tool calls; the second keeps all.
+        Both texts lack the stop string, which is "" if there is none. The text keeps only the special tokens that mark
+        reasoning and tool calls; the raw text keeps all special tokens.
         """
         tokenizer, stop_string = self._tokenizer, ""
         ending = end_strings_of(self._end_strings, tokenizer).ending(before + ids) if is_end else ""
@@ -108,7 +113,8 @@ class Detokenizer:
     def _from_harmony(self, ids: list[int], stop_string: str) -> str | None:
         """Return the text of a gpt-oss turn, with its reasoning as a <think> block.
 
-        Return None if the template is not harmony, or if the turn has no channels or a malformed call.
+        Return None if the chat template is not gpt-oss's harmony format, or if the turn has no channel markers or has
+        a malformed tool call.
         """
         if self._template is not None and self._template.is_harmony:
             text = self._tokenizer.tokenizer.decode(ids, skip_special_tokens=False).removesuffix(stop_string)

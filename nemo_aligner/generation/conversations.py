@@ -145,7 +145,10 @@ class ConversationStream(RolloutStream):
     # Calls to the environments
 
     def _begin_episodes(self) -> None:
-        """Begin an episode in each free environment, starting with the prompts that wait for the fewest rewards."""
+        """Begin an episode in each free environment, as long as prompts need more episodes.
+
+        The prompts with the fewest unscored episodes come first.
+        """
         while self._has_free_environment and self._may_begin:
             need = min((need for need in self._needs.values() if need.rows), key=lambda need: need.num_undecided)
             episode: Any = need.rows.popleft()  # an `ActiveEpisode`
@@ -201,7 +204,10 @@ class ConversationStream(RolloutStream):
     # Calls to the engine
 
     def _join(self) -> None:
-        """Add new sequences to the engine, those of one prompt together, so that they can share its prefill."""
+        """Add the sequences of newly begun episodes to the generation engine.
+
+        A prompt's sequences are held back until all its environments have been reset, so that they share one prefill.
+        """
         self._joining = [row for row in self._joining if row.index in self._under_way]
         if not self._joining:
             return
@@ -249,7 +255,7 @@ class ConversationStream(RolloutStream):
             self._respond(episode, step)
 
     def _respond(self, episode: ActiveEpisode, outcome: Outcome) -> None:
-        """Append the environment's response to a turn; then continue the episode, or end it."""
+        """Append the environment's response to the episode; then start the model's next turn, or end the episode."""
         assert episode.row is not None
         if (messages := episode.state.add_outcome(outcome)) is None:
             self._leave(episode, episode.state.is_end)
@@ -263,10 +269,10 @@ class ConversationStream(RolloutStream):
             self._engine.resume(episode.row, tokens, functools.partial(self._row, episode), replaces_end)
 
     def _continuation(self, episode: ActiveEpisode, messages: list[dict]) -> tuple[list[int], bool] | None:
-        """Return the tokens that lead to the next turn, and whether the first of them replaces the sampled end token.
+        """Tokenize the environment's `messages`, up to the start of the model's next turn.
 
-        The tokens render the environment's `messages`. Warn and return None if the chat template rejects the messages,
-        or if they leave no room for another turn.
+        Return the tokens, and whether the first of them replaces the end token that the model sampled. Warn and return
+        None if the chat template rejects the messages, or if they leave no room for another turn.
         """
         assert episode.chat is not None and episode.row is not None
         try:
@@ -285,7 +291,10 @@ class ConversationStream(RolloutStream):
     # Ending an episode
 
     def _leave(self, episode: ActiveEpisode, is_end: bool) -> None:
-        """Stop sampling the episode, and fetch the environment's final state if the episode will be scored."""
+        """Stop sampling the episode, free its KV cache, and request its environment's final state for scoring.
+
+        If adaptive sampling no longer needs the episode, its environment is dropped instead.
+        """
         episode.state.end(is_end)
         self._release_cache(episode)
         if self._is_needed(episode):

@@ -59,32 +59,35 @@ class Environments(Protocol):
     keep_alive: bool
 
     def begin(self, episode: int, record: Mapping, seed: int) -> None:
-        """Reset an environment with a prompt's record. The result is an `Opening`."""
+        """Start resetting an environment for the episode with a prompt's record; `answers` delivers an `Opening`."""
 
     def call(self, episode: int, calls: Sequence[Call]) -> None:
-        """Run tool calls. The result is an `Outcome`."""
+        """Start running tool calls in the episode's environment; `answers` delivers their `Outcome`."""
 
     def reply(self, episode: int, text: str) -> None:
-        """Pass on an assistant message without tool calls. The result is an `Outcome`."""
+        """Send the episode's environment an assistant message without tool calls; `answers` delivers the `Outcome`."""
 
     def end(self, episode: int) -> None:
-        """Finish the episode. The result is what reward functions receive of the environment."""
+        """Finish the episode; `answers` delivers the environment's final state, which reward functions receive."""
 
     def drop(self, episode: int) -> None:
         """Free the episode's environment, and discard any pending result."""
 
     def drop_all(self) -> None:
-        """Drop every episode."""
+        """Free the environments of all episodes, and discard their undelivered results."""
 
     def answers(self, timeout_s: float) -> list[tuple[int, Any]]:
-        """Return the results that are ready, as (episode, result) pairs. Wait up to `timeout_s` for the first one."""
+        """Return the environments' results that are ready, as (episode, result) pairs.
+
+        Wait up to `timeout_s` for the first result.
+        """
 
 
 def opening_messages(record: Mapping, observation: str | None) -> list[dict]:
-    """Return the prompt's messages, with the observation appended to the last message.
+    """Return the prompt's messages, with `observation`, the text from the environment's reset, appended to the last.
 
     Raises:
-        ConfigError: if the prompt is raw text, or if neither it nor the observation states a task.
+        ConfigError: if the prompt is raw text, or if neither the prompt nor the observation states a task.
     """
     if "messages" not in record:
         text = str(record.get("text"))[:60]

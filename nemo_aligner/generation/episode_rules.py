@@ -37,7 +37,10 @@ class Turn:
         return [call for call in self.calls if call.id not in self.errors]
 
     def results(self, texts: Sequence[str]) -> list[dict]:
-        """Return a tool message for each call: its error, or its entry of `texts`, the results of `runnable_calls`."""
+        """Return a tool message with the result of each of the turn's tool calls.
+
+        `texts` has the results of `runnable_calls`, in order. Every other call gets its error message as its result.
+        """
         by_id = {call.id: text for call, text in zip(self.runnable_calls, texts, strict=True)} | dict(self.errors)
         return [tool_message(call, by_id[call.id]) for call in self.calls]
 
@@ -109,9 +112,10 @@ class EpisodeState:
     def add_turn(
         self, turn: Turn, is_finished: bool, tokens: Sequence[int] = (), logprob: float = 0.0
     ) -> Query | Outcome | None:
-        """Record an assistant turn, and return the query for the environment; None if the episode is over.
+        """Record an assistant turn, and return the request to send to the environment: tool calls or a text message.
 
-        If none of the turn's tool calls can be run, return the `Outcome` to pass to `add_outcome` instead.
+        If the turn ends the episode, return None. If none of the turn's tool calls can be run, return an `Outcome` to
+        pass directly to `add_outcome`.
         """
         self._turn, self.history = turn, self.history.with_turn(turn, tokens, logprob)
         if not (is_finished and (turn.calls or self.opening.replies)):
@@ -142,7 +146,7 @@ class EpisodeState:
         return None
 
     def resume(self, messages: Sequence[dict], tokens: Sequence[int] = ()) -> None:
-        """Append the messages that `add_outcome` returned, and their tokens, to the history before the next turn."""
+        """Append the environment's messages and their tokens to the episode's history, before the model's next turn."""
         self.history = self.history.with_messages(messages, tokens)
 
     def end(self, is_end: bool) -> None:

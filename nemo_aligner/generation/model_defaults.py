@@ -24,19 +24,22 @@ _OFF_AT_ONE = ("num_beams", "typical_p", "encoder_repetition_penalty", "guidance
 
 
 def generation_config_of(model_cfg: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the generation config that a model's config carries; empty if it has none."""
+    """Return the Hugging Face generation config that is stored in `model_cfg`, or an empty mapping."""
     return model_cfg.get("hf_generation_config") or {}
 
 
 def suppressed_tokens(config: Mapping[str, Any]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the tokens that are never sampled, and those that are not sampled as a response's first token."""
+    """Return the token ids that a generation config bans everywhere, and the ids that it bans as the first token."""
     ends = _ids(config.get("eos_token_id"))  # transformers does not let `bad_words_ids` ban them
     words = [ids[0] for ids in map(_ids, _entries(config, "bad_words_ids")) if len(ids) == 1 and ids[0] not in ends]
     return (*_ids(config.get("suppress_tokens")), *words), _ids(config.get("begin_suppress_tokens"))
 
 
 def unused_settings(config: Mapping[str, Any], sampling: SamplingParams) -> dict[str, Any]:
-    """Return the settings with which transformers or vLLM would sample differently than `sampling` does."""
+    """Return the entries of a Hugging Face generation config that sampling with `sampling` does not follow.
+
+    Only entries with which transformers or vLLM would sample differently are included.
+    """
     ours = {**vars(sampling), "do_sample": not sampling.use_greedy, **dict.fromkeys(_OFF_AT_ONE, 1)}
     phrases = [ids for ids in _entries(config, "bad_words_ids") if len(_ids(ids)) > 1]
     others = {key: value for key, value in config.items() if key not in (*APPLIED, *WITHOUT_EFFECT)}

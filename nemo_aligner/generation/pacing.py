@@ -51,9 +51,10 @@ PREFILL_STEP = 256
 
 
 def pacing_for(has_kernels: bool, weight_bytes: int) -> Pacing:
-    """Return the pacing for a device: with kernels, a paged KV cache and padded batches; otherwise the CPU defaults.
+    """Return the generation engine's scheduling sizes for a device and a model whose weights take `weight_bytes`.
 
-    Without kernels a GPU decodes like a CPU: torch's attention reads lengths on the host, which a CUDA graph cannot do.
+    With custom GPU kernels, the KV cache is paged and batches are padded. Without them, the CPU defaults apply even on
+    a GPU: torch's attention reads lengths on the host, which a CUDA graph cannot do.
     """
     if not has_kernels:
         return Pacing()
@@ -87,10 +88,12 @@ def break_even_batch(weight_bytes: int, sequence_bytes: int) -> int:
 
 
 def concurrent_sequences(memory: int, sequence_bytes: int, num_logits: int) -> int:
-    """Return how many sequences to decode at once, so that their KV cache and their logits fit in `memory` bytes.
+    """Return how many sequences to decode at once: the lower of a limit for the KV cache and a limit for the logits.
 
-    `sequence_bytes` is the cache size of a sequence at its greatest length. The cache never limits the result to fewer
-    than `FEWEST_SEQUENCES`: most long responses end early, and the scheduler admits only sequences that have pages.
+    The first limit is how many caches of `sequence_bytes` (a sequence at its greatest length) fit in `memory` bytes,
+    clamped between `FEWEST_SEQUENCES` and `_MOST_SEQUENCES`. It may exceed what fits, because most long responses end
+    early and the scheduler admits only sequences that have pages. The second limit is how many rows of `num_logits`
+    logits fit in an eighth of `memory`, but at least 16.
     """
     for_cache = max(FEWEST_SEQUENCES, min(_MOST_SEQUENCES, memory // max(1, sequence_bytes) // 256 * 256))
     for_logits = memory // 8 // (BYTES_PER_LOGIT * num_logits)  # in the memory that the KV cache leaves

@@ -25,10 +25,10 @@ class PrefixFinder:
         self._remembered: deque[list[int]] = deque(maxlen=_NUM_REMEMBERED)
 
     def assign(self, prompts: Sequence[SharedPrompt]) -> list[SharedPrompt]:
-        """Set each prompt's `prefix`, and return the prompts in the order in which to start them.
+        """Set each prompt's `prefix` to leading tokens that others share, and return the prompts in start order.
 
-        The given order is kept, since it lets scoring begin soonest. If there are more prefixes than the KV cache
-        keeps, the prompts are grouped by prefix instead.
+        A prompt gets a prefix only if sharing saves enough tokens. The given order is kept, since it lets scoring begin
+        soonest. If there are more prefixes than the KV cache keeps, the prompts are grouped by prefix instead.
         """
         for prompt in prompts:
             prompt.prefix = self._longest_known(prompt.tokens[:-1]) if self._known else None

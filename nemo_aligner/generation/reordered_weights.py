@@ -38,15 +38,19 @@ class ReorderedWeights:
         self.discard()
 
     def discard(self) -> None:
-        """Free the copies. Call this before changing the weights in a way that torch does not track, as via `.data`."""
+        """Free the copies of the weights in oneDNN's layout, and go back to the original weights.
+
+        Call this before changing the weights in a way that torch does not track, such as through `.data`.
+        """
         self.chunks, self._missed_gain = self._originals, 0
         self._copies: list[Weights] = []
         self._copied_versions: list[int] = []
 
     def prepare(self, num_tokens: int, spare_bytes: Callable[[], int]) -> None:
-        """Set `chunks` to the originals or the reordered copies for a forward pass over `num_tokens` tokens.
+        """Set `chunks` to the weights for a forward pass of `num_tokens` tokens: the originals, or faster copies.
 
-        The copies are made here, once they pay off and fit in the free memory, which `spare_bytes` returns.
+        The copies are in oneDNN's blocked layout. They are made here, once enough tokens have been processed to repay
+        the copying, and only if they fit in the free memory, which `spare_bytes` returns.
         """
         self.chunks = self._originals
         if not (self._is_possible and gains_from_reordering(num_tokens)):

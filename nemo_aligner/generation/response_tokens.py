@@ -39,10 +39,10 @@ def response_ids(
 
 
 def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags) -> str:
-    """Return the response, with its reasoning rewritten in the form that continues the prompt.
+    """Return the response, with its reasoning tags rewritten so that it correctly continues the prompt.
 
-    The prompt may have opened a reasoning block, or expect harmony's channels. Raise ConfigError if the response has
-    reasoning but the prompt turns reasoning off.
+    The prompt may have opened a reasoning block already, or expect the channels of gpt-oss's harmony format. Raise
+    ConfigError if the response has reasoning but the prompt turns reasoning off.
     """
     message, opening = Message.parse({"role": "assistant", "content": response}, prompt, think), think.open.strip()
     if prompt.endswith(harmony.GENERATION_PROMPT):
@@ -68,8 +68,8 @@ def _continuing(prompt: str, response: str, is_finished: bool, think: ThinkTags)
 def _end_id(prompt: list[int], tokenizer: Any) -> int:
     """Return the id of the token that ends a response to this prompt.
 
-    It is the template's end-of-turn token if the prompt contains it or the template is harmony; else the last end token
-    in the prompt; else EOS.
+    This is the chat template's end-of-turn token, if the prompt contains that token or the template is gpt-oss's
+    harmony format. Otherwise it is the last end token in the prompt, or EOS if the prompt has none.
     """
     end_of_turn = template_of(tokenizer).end_id if has_chat_template(tokenizer) else None
     if end_of_turn is not None and (end_of_turn in prompt or template_of(tokenizer).is_harmony):

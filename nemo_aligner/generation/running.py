@@ -52,7 +52,7 @@ class RunningSequences:
         return self._by_slot[slot]
 
     def add(self, sequence: Sequence) -> None:
-        """Add a sequence in the next free slot. The sequence must already have its first pages."""
+        """Add a sequence in the batch's next free slot. The sequence must already have its first KV cache pages."""
         entry, sequence.slot = self._free_entries.pop(), len(self._by_slot)
         self._by_slot.append(sequence)
         self._num_added += 1
@@ -62,9 +62,10 @@ class RunningSequences:
         self._num_pages_E[entry] = len(sequence.pages)
 
     def remove(self, sequence: Sequence) -> Sequence:
-        """Remove a sequence, after bringing its generated tokens and log-probability up to date.
+        """Remove a sequence from the batch, after bringing its generated tokens and log-probability up to date.
 
-        Return the sequence that was in the last slot. It moves to the freed slot, unless it is the removed one.
+        Return the sequence that was in the batch's last slot. That sequence moves to the freed slot, unless it is the
+        removed sequence itself.
         """
         entry, slot = int(self._entry_B[sequence.slot]), sequence.slot
         self._catch_up(entry, int(self._num_generated_E[entry]))
@@ -82,14 +83,14 @@ class RunningSequences:
         return int(self._num_generated_E[self._entry_B[sequence.slot]])
 
     def note_pages(self, sequences: list[Sequence]) -> None:
-        """Record the current page counts of these sequences. Call this after they have received more pages."""
+        """Record how many KV cache pages each of these sequences has. Call this after they have received more pages."""
         self._num_pages_E[self._entry_B[[each.slot for each in sequences]]] = [len(each.pages) for each in sequences]
 
     def youngest(self) -> Sequence:
         return self._by_slot[int(self._ticket_E[self._entries].argmax())]
 
     def lacking_pages(self, num_steps: int, page_size: int) -> tuple[list[Sequence], list[int]]:
-        """Return the sequences whose pages cannot hold their next `num_steps` tokens, and how many pages each lacks."""
+        """Return the sequences that need more KV cache pages for their next `num_steps` tokens, and how many each."""
         entry_B = self._entries
         # a finished sequence stays at its last token, and writes its keys and values again
         generated_B = np.minimum(self._num_generated_E[entry_B] + num_steps, self._decoding.max_length)
@@ -107,7 +108,10 @@ class RunningSequences:
     def update(
         self, roster: Roster, progress_BX: np.ndarray, logprobs_BK: np.ndarray, end_strings: EndStrings
     ) -> list[Sequence]:
-        """Record the tokens of a snapshot (see `device_batch.progress`), and return the sequences that have finished.
+        """Record the newly sampled tokens and their log-probabilities, and return the sequences that have finished.
+
+        `progress_BX` is a snapshot of the device's batch (see `device_batch.progress`). `roster` says which sequence
+        each slot held when the snapshot was taken.
 
         Raises:
             InvalidLogitsError: if the logits of a sequence that has not finished were NaN or infinite.
@@ -143,9 +147,10 @@ class RunningSequences:
         return self._entry_B[: len(self._by_slot)]
 
     def _ends_after(self, entry: int, length: int, end_strings: EndStrings) -> bool:
-        """Return whether the entry's sequence has ended, by an end token or stop string, within `length` new tokens.
+        """Return whether the sequence at array index `entry` has ended within its first `length` generated tokens.
 
-        If it ends there, it is marked as ended, and the tokens that the device has sampled after the end are dropped.
+        If token number `length` is an end token or completes a stop string, the sequence is marked as ended, and the
+        tokens that the device has sampled after the end are dropped.
         """
         sequence = self._by_entry[entry]
         if not sequence.is_end:

@@ -134,7 +134,10 @@ class Scheduler:
         self._changes = Changes()
 
     def take_changes(self) -> tuple[list[Action], Changes]:
-        """Return and clear the cache actions, in execution order, and the slot changes planned since the last call."""
+        """Return and clear what was planned since the last call: KV cache operations, and changes of batch slots.
+
+        The operations are prefills and copies, in the order in which to run them.
+        """
         made = self._actions, self._changes
         self._actions, self._changes = [], Changes()
         return made
@@ -146,7 +149,7 @@ class Scheduler:
     # Running sequences
 
     def make_room(self, num_steps: int) -> bool:
-        """Give the running sequences the pages for their next `num_steps` tokens, and return True.
+        """Give the running sequences the KV cache pages for their next `num_steps` tokens, and return True.
 
         If too few pages are free, allocate none and return False.
         """
@@ -163,7 +166,7 @@ class Scheduler:
         return True
 
     def remove(self, sequences: Collection[Sequence], num_steps: int) -> None:
-        """Remove running sequences, free their pages, and move the last running sequences into their slots.
+        """Remove running sequences, free their KV cache pages, and move the batch's last sequences into their slots.
 
         A finished sequence that may have a next turn keeps its tokens in the cache, if possible. The device is up to
         `num_steps` tokens ahead of the host.
@@ -183,9 +186,10 @@ class Scheduler:
                     self._move_page(last, num_steps)
 
     def remove_unneeded(self, num_steps: int) -> list[Sequence]:
-        """Remove and return the running sequences that are no longer needed; evict prompts that will start no more.
+        """Remove and return the running sequences that adaptive sampling no longer needs.
 
-        The device is up to `num_steps` tokens ahead of the host.
+        Also evict from the KV cache the prompts from which no more sequences will start. The device is up to
+        `num_steps` tokens ahead of the host.
         """
         unneeded = [sequence for sequence in self.running if not sequence.is_needed]
         for sequence in unneeded:
@@ -196,9 +200,10 @@ class Scheduler:
         return unneeded
 
     def preempt(self, waiting: deque[SharedPrompt], keep: SharedPrompt | None = None) -> None:
-        """Free the pages of a stored prompt other than `keep`, else of a prefix, else of the youngest sequence.
+        """Free KV cache pages by evicting one cached prompt, shared prefix or running sequence.
 
-        A preempted prompt or sequence goes to the front of `waiting`.
+        The first choice is a cached prompt other than `keep`, the second a shared prefix, and the last the most
+        recently started sequence. An evicted prompt or sequence goes to the front of `waiting`.
         """
         prompt = next((prompt for prompt in reversed(self._stored) if prompt is not keep), None)
         if prompt is not None:
@@ -212,7 +217,7 @@ class Scheduler:
             waiting.appendleft(SharedPrompt(sequence.tokens, deque([sequence]), prefix=sequence.prefix))
 
     def preempt_all(self, waiting: deque[SharedPrompt]) -> None:
-        """Empty the KV cache, and move all stored prompts and running sequences to `waiting`."""
+        """Empty the KV cache, and move all cached prompts and running sequences back to `waiting`."""
         while self._stored or self.running or self._prefixes:
             self.preempt(waiting)
         waiting += self._unstored_continuations
@@ -226,9 +231,10 @@ class Scheduler:
         self._unstored_continuations.clear()
 
     def _keep(self, sequence: Sequence, prompt: SharedPrompt, slot: int) -> None:
-        """Store a finished sequence's tokens in the cache as `prompt`, the prompt of its next turn.
+        """Keep a finished sequence's tokens in the KV cache as `prompt`, the prompt of its episode's next turn.
 
-        If some of its pages or its recurrent state are lost, or there is no room, the prompt is prefilled again later.
+        If some of the sequence's pages or its recurrent state are lost, or if the cache has no room, `prompt` is queued
+        to be prefilled again instead.
         """
         prompt.tokens, pages = sequence.tokens, [page for page in sequence.pages if page is not None]
         prompt.prefix = sequence.prefix
@@ -263,10 +269,10 @@ class Scheduler:
     # Waiting sequences
 
     def admit(self, waiting: deque[SharedPrompt], num_steps: int) -> None:
-        """Start waiting sequences while there are free slots, and pages for them and their next `num_steps` tokens.
+        """Start waiting sequences while there are free batch slots, and KV cache pages for `num_steps` more tokens.
 
-        If sequences are already running, at most one prefill is planned, since they have to wait for it. The next
-        sequence comes from the prompt with the fewest undecided sequences.
+        The prefills of their prompts are planned too. If sequences are already running, at most one prefill is planned,
+        since they have to wait for it. The next sequence comes from the prompt that has the fewest unscored sequences.
         """
         waiting += self._unstored_continuations
         self._unstored_continuations.clear()
@@ -293,11 +299,15 @@ class Scheduler:
                 queue, has_preempted = self._queue(), True
 
     def _queue(self) -> list[tuple[int, int, SharedPrompt]]:
-        """Return a heap of the stored prompts that have waiting sequences, fewest undecided sequences first."""
+        """Return a heap of (number of unscored sequences, order, prompt) for cached prompts with waiting sequences."""
         return sorted((each.num_undecided, place, each) for place, each in enumerate(_with_sequences(self._stored)))
 
     def _start_next(self, prompt: SharedPrompt, num_steps: int) -> bool:
-        """Start the stored prompt's next waiting sequence and return True; return False if too few pages are free."""
+        """Add the next waiting sequence of a prefilled prompt to the running batch, and return True.
+
+        Return False if the KV cache has too few free pages. The prompt is evicted from the cache once no more sequences
+        will start from it.
+        """
         sequence: Sequence = prompt.sequences[0]
         num_positions = len(sequence.prompt) + min(len(sequence.generated) + num_steps, self._decoding.max_length)
         if not self._has_room(self._num_pages(num_positions) - prompt.num_stored // self.page_size):
@@ -338,11 +348,13 @@ class Scheduler:
         return True
 
     def _store_next(self, waiting: deque[SharedPrompt]) -> list[SharedPrompt]:
-        """Give pages to as many waiting prompts as fit in one prefill, and return these prompts.
+        """Take prompts from `waiting` for one prefill, allocate their KV cache pages, and return the prompts.
 
-        A prefill of several prompts costs little more than a prefill of one. Only this micro-batch's share of the
-        waiting sequences is taken, unless it has free slots for more. A prefix that is not yet in the cache is stored
-        in place of its prompt, and ends the list.
+        A prefill of several prompts costs little more than a prefill of one. Prompts are taken until their sequences
+        fill the free batch slots or, if that is more, this pipeline micro-batch's equal part of all waiting sequences.
+
+        If a prompt begins with a shared prefix that is not cached yet, that prompt keeps waiting. The prefix gets pages
+        instead, and is returned as the last item of the list.
         """
         num_waiting = sum(len(prompt.sequences) for prompt in waiting)
         num_left, num_tokens = max(self.num_slots - len(self.running), num_waiting // self._num_micro_batches), 0
@@ -368,7 +380,7 @@ class Scheduler:
         return prompts
 
     def _with_pages(self, begun: list[SharedPrompt]) -> list[SharedPrompt]:
-        """Allocate the missing pages of the first prompts in `begun`, and return these prompts.
+        """Allocate the missing KV cache pages of the first partly prefilled prompts in `begun`; return these prompts.
 
         As many prompts are taken as fit in one prefill and in the free pages.
         """
@@ -385,9 +397,10 @@ class Scheduler:
         return prompts
 
     def _can_store(self, num_pages: int, waiting: deque[SharedPrompt], prefix: Prefix | None) -> bool:
-        """Return whether a prompt that needs `num_pages` pages can be stored, after making room for it if necessary.
+        """Try to make room in the KV cache for a prompt of `num_pages` pages, and return whether there is room.
 
-        Prompts without waiting sequences are evicted to `waiting` first, then unused prefixes other than `prefix`.
+        Cached prompts without waiting sequences are evicted first, and go back to `waiting`. Then unused shared
+        prefixes other than `prefix` are evicted.
         """
         while (is_full := len(self._stored) >= self._max_stored) or not self._has_room(num_pages):
             if (idle := next((prompt for prompt in self._stored if not prompt.has_sequences), None)) is not None:
@@ -408,9 +421,9 @@ class Scheduler:
         self._stored.remove(prompt)
 
     def _store_prefix(self, prefix: Prefix) -> SharedPrompt:
-        """Allocate pages for a prefix, and return it as a stored prompt that still has to be prefilled.
+        """Allocate KV cache pages for a shared prefix, and return it as a prompt that still has to be prefilled.
 
-        At the limit on prefixes, the least recently used one is evicted.
+        If the cache already holds the maximum number of prefixes, the least recently used prefix is evicted.
         """
         if len(self._prefixes) == self._max_prefixes:
             self._evict_prefix(next(iter(self._prefixes)))
@@ -423,7 +436,7 @@ class Scheduler:
         self._release(self._prefixes.pop(prefix))
 
     def _unused_prefixes(self) -> list[Prefix]:
-        """Return the stored prefixes whose pages no prompt or sequence shares, the least recently used first."""
+        """Return the cached prefixes whose KV pages no prompt or sequence uses, the least recently used first."""
         return [prefix for prefix, stored in self._prefixes.items() if not self.blocks.is_shared(stored.pages[0])]
 
     # Pages and states
@@ -432,11 +445,14 @@ class Scheduler:
         return -(-num_positions // self.page_size)
 
     def _has_room(self, num_pages: int) -> bool:
-        """Return whether `num_pages` pages are free, plus one for each running sequence that may soon need another."""
+        """Return whether the KV cache has `num_pages` free pages, plus a spare page for each running sequence.
+
+        No spare pages are required if one page holds a whole sequence.
+        """
         return self.blocks.num_free >= num_pages + (0 if self._has_whole_rows else len(self.running))
 
     def _pages_after(self, base: SharedPrompt, num_positions: int, highest: bool = False) -> list[int]:
-        """Allocate and return the pages for `num_positions` positions that begin with the stored tokens of `base`.
+        """Allocate and return KV cache pages for `num_positions` tokens that begin with the cached tokens of `base`.
 
         The full pages of `base` are shared, and its partly filled page is copied.
         """
@@ -467,7 +483,7 @@ class Scheduler:
             states[slot] = None if source is None else states.get(source, source)
 
     def _copies(self) -> Copies:
-        """Return the `Copies` action that follows the last planned prefill, appending a new one if there is none."""
+        """Return the KV cache copies planned after the last prefill, appending an empty `Copies` action if needed."""
         if self._actions and isinstance(last := self._actions[-1], Copies):
             return last
         self._actions.append(copies := Copies())

@@ -120,7 +120,7 @@ class SharedPrompt:
 
     @property
     def may_grow(self) -> bool:
-        """Whether the prompt may still get more sequences."""
+        """Whether adaptive sampling may still add sequences for this prompt."""
         return self.need is not None and self.need.may_grow
 
     @property
@@ -134,7 +134,7 @@ class SharedPrompt:
 
     @property
     def num_undecided(self) -> int:
-        """The number of earlier, unscored sequences whose rewards may make the prompt's next sequence surplus."""
+        """The number of the prompt's unscored sequences, whose rewards may make its next sequence unnecessary."""
         return 0 if self.need is None else self.need.num_undecided
 
 

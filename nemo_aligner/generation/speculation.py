@@ -25,9 +25,10 @@ class Speculation:
         self._open: dict[Need, None] = {}  # unsolved prompts, in order
 
     def begin(self, needs: Collection[Need], break_even_batch: int, cheap_batch: int | None) -> None:
-        """Start a phase, and let the adaptive prompts in `needs` run samples ahead of their rewards.
+        """Start a sampling phase, and set how many samples of each prompt start before earlier ones have rewards.
 
-        They run as many samples as fill a batch of `cheap_batch`, or, if that is None, as the pass rate justifies.
+        This applies to the prompts in `needs` that are sampled adaptively. Together they start as many samples as fill
+        a batch of `cheap_batch` sequences or, if `cheap_batch` is None, as many as the observed pass rate justifies.
         """
         self._open = dict.fromkeys(need for need in needs if need.is_adaptive)
         if self._open:
@@ -36,7 +37,7 @@ class Speculation:
             self._raise_level()
 
     def observe(self, need: Need, judgement: Judgement) -> None:
-        """Update the pass rate with a prompt's new rewards, and let more samples run ahead if that is now justified.
+        """Update the pass rate with a prompt's new rewards, and raise the number of concurrent samples if justified.
 
         Call this before passing the same `judgement` to `need.judge`.
         """
@@ -49,10 +50,10 @@ class Speculation:
         self._raise_level()
 
     def _raise_level(self) -> None:
-        """Recompute the level, and apply it to all unsolved prompts if it has risen.
+        """Recompute how many samples run at once for each accepted response that an unsolved prompt still lacks.
 
-        The level is the number of running samples for each missing acceptance. It never falls, because started samples
-        cannot be recalled.
+        If this number has risen, apply it to all unsolved prompts. It never falls, because started samples cannot be
+        recalled.
         """
         if not self._open:
             return
@@ -71,9 +72,11 @@ class Speculation:
         return need.max_rollouts if self._is_another_round_dearer(need, level, pass_rate=1 / expected) else level
 
     def _is_another_round_dearer(self, need: Need, level: int, pass_rate: float) -> bool:
-        """Return whether holding back the samples above `level` saves less than another round is expected to cost.
+        """Return whether starting all samples at once is expected to be cheaper than risking a second sampling round.
 
-        A round costs as much as a break-even batch of samples, however few of them it has.
+        The alternative starts only `level` samples for each accepted response that is wanted, and waits for their
+        rewards. However few samples a round has, it costs as much as a break-even batch: the number of sequences that
+        cost as much as a decode step's fixed overhead.
         """
         num_missing, failure = len(self._open) * need.num_wanted, (1 - pass_rate) ** level
         num_saved = num_missing * (1 - failure) * (need.max_rollouts / need.num_wanted - level)

@@ -44,7 +44,7 @@ class StateCache:
         return *(x.data_ptr() for x in self.states), self.prompt_slots.stop
 
     def copy_(self, sources: Mapping[int, int | None], layers: slice) -> None:
-        """Copy states between slots, in these layers. `sources` maps each target slot to its source slot.
+        """Copy recurrent states between cache slots, in `layers`. `sources` maps each target slot to its source slot.
 
         All sources are read before any target is written. A source of None resets the slot to an empty sequence's
         state.
@@ -60,9 +60,10 @@ class StateCache:
     def prefill_(
         self, projected_TP: torch.Tensor, recurrence: Recurrence, layer: int, segments: Segments, slots: torch.Tensor
     ) -> torch.Tensor:
-        """Run a layer's recurrence over the segments, update the states in `slots` (int64), and return the outputs.
+        """Run a recurrent layer over the packed `segments`, update their cached states, and return the outputs.
 
-        Each segment continues from the state in its slot. Padding after the segments has outputs of zero.
+        Each sequence continues from the state in its entry of `slots` (int64). Padding after the sequences has outputs
+        of zero.
         """
         cached = [x[layer] for x in self.states]
         before = State(*(x.index_select(0, slots) for x in cached))
@@ -74,5 +75,8 @@ class StateCache:
     def step_(
         self, projected_BP: torch.Tensor, recurrence: Recurrence, layer: int, is_active_B: torch.Tensor
     ) -> torch.Tensor:
-        """Advance a layer's states of the active rows among the first B by one token, and return the outputs."""
+        """Run one decode step of a recurrent layer for a batch of B rows, and return the outputs.
+
+        The cached states of the rows marked in `is_active_B` are updated in place.
+        """
         return recurrence.step_(projected_BP, State(*(x[layer, : len(projected_BP)] for x in self.states)), is_active_B)

@@ -20,9 +20,9 @@ class Suppression:
 
     @contextlib.contextmanager
     def applied_to(self, logits_BV: torch.Tensor, count_generated: Callable[[], torch.Tensor]) -> Iterator[None]:
-        """Set the logits of the suppressed tokens to -inf within the block.
+        """Set the logits of the tokens that the generation config suppresses to -inf within the block.
 
-        They are changed in place, as a copy of all logits can take a gigabyte. They are restored afterwards, as the
+        The logits are changed in place, as a copy of them can take a gigabyte. They are restored afterwards, as the
         log-probabilities of the sampled tokens must equal those that training computes.
 
         Args:

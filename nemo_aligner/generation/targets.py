@@ -34,7 +34,7 @@ class Targets:
 
     @classmethod
     def of_run(cls, data: Mapping[str, Any], tokenizer: Any) -> "Targets":
-        """Return the `Targets` for a run whose config section `model.data` is `data`."""
+        """Return a `Targets`, which tokenizes SFT targets, with the legacy options in `data` (`model.data`)."""
         return cls(tokenizer, bool(data.get("legacy_targets")), bool(data.get("legacy_reading")))
 
     def of_answer(self, prompt: Prompt, message: dict, is_finished: bool = True) -> Rollout:

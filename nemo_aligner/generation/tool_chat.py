@@ -29,7 +29,10 @@ class ToolChat:
         self._first_prefill = self._conversation.template.think.prefill(self._conversation.context)
 
     def read(self, tokens: Sequence[int]) -> Turn:
-        """Parse a sampled turn; never raises. Reasoning stays in the message's content."""
+        """Parse the tokens of a sampled assistant turn into a `Turn`, with its message and tool calls.
+
+        Reasoning stays in the message's content. A malformed tool call does not raise; the turn is marked as malformed.
+        """
         parser = self._conversation.parser
         text = decode(list(tokens[:-1] if self._has_ended(tokens) else tokens), self._tokenizer)
         try:
@@ -48,20 +51,21 @@ class ToolChat:
 
     @property
     def _opening_tag(self) -> str:
-        """The tag with which the template has opened this turn's reasoning, unless the episode's prompt shows that.
+        """The opening reasoning tag (such as `<think>`) that the chat template has put before the current turn.
 
-        Gemma 4's opens it only after a tool's result, and readers of the messages know only the prompt.
+        It is "" if there is none, or if the episode's initial prompt also ends in such a tag. Gemma 4's template opens
+        the reasoning only after a tool's result, and readers of the messages know only the initial prompt.
         """
         think = self._conversation.template.think
         prefill = think.prefill(self._conversation.context)
         return prefill if think.is_open(prefill) and not think.is_open(self._first_prefill) else ""
 
     def continuation(self, previous: Sequence[int], messages: Sequence[dict]) -> tuple[list[int], bool]:
-        """Append the environment's `messages` to the assistant turn with the tokens `previous`.
+        """Add the environment's `messages` to the chat, after the sampled turn `previous`, and tokenize them.
 
         Returns:
-            The tokens up to the next turn, and whether the first of them replaces the sampled end token. It does where
-            the template ends an earlier turn with another token, as those of gpt-oss and OLMo 3 do.
+            The tokens up to the next turn, and whether the first of them replaces the sampled end token. That is so if
+            the template ends an earlier turn with another token, as the templates of gpt-oss and OLMo 3 do.
 
         Raises:
             ConfigError: if the template refuses the messages, or ends assistant turns without an end token.
