@@ -67,8 +67,9 @@ class DirectSettings:
 
     @classmethod
     def of(cls, model: DictConfig, overrides: Sequence[str]) -> "DirectSettings":
-        """Return the settings that the `overrides` of `load_policy` have made in the config section `model`.
+        """Return the response lengths and prompt format from `model`, the config section with `overrides` applied.
 
+        A length is taken from the config only if one of the `overrides` of `load_policy` sets it.
         Warn about each override that has no effect on `respond`, `sample` or `learn`.
 
         Raises:

@@ -22,7 +22,7 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 
 
 def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordForm = AS_IT_IS) -> list[Prompt]:
-    """Tokenize prompts given in any form that `sample` takes, and return them numbered from 0.
+    """Tokenize prompts in any format that the policy's `sample` accepts, and return them numbered from 0.
 
     Raise ConfigError for a prompt that cannot be used.
     """
@@ -41,7 +41,7 @@ def response_texts(rollouts: Sequence[Rollout], tokenizer: TokenizerSpec, end_st
 def training_batch(
     prompts: Iterable, responses: Iterable[str], tokenizer: TokenizerSpec, form: RecordForm, micro_batch_size: int
 ) -> RolloutBatch:
-    """Tokenize the prompts and responses that `learn` was given, and return them as a batch.
+    """Tokenize the prompts and responses that were passed to the policy's `learn`, and return them as a batch.
 
     The chat template renders the answer to a chat. Raise ValueError if the responses do not fill whole micro-batches;
     unusable prompts or responses raise ConfigError, TypeError or ValueError.
@@ -62,7 +62,7 @@ def training_batch(
 
 
 def _with_one_tag(text: str) -> str:
-    """Remove the first opening reasoning tag if the text begins with two.
+    """Return the text without its first opening reasoning tag (`<think>`) if it begins with two; else unchanged.
 
     This happens when a caller prepends "<think>" to a result of `respond` that already begins with it.
     """
@@ -70,7 +70,9 @@ def _with_one_tag(text: str) -> str:
 
 
 def check_sampling(changes: Mapping[str, object], configured: Mapping, max_length: int, min_length: int) -> None:
-    """Check the `changes` that a call makes to the `configured` sampling parameters, and its lengths.
+    """Validate the `changes` that a call makes to the `configured` sampling parameters, and the two length limits.
+
+    Warn about changed parameters that have no effect.
 
     Raises:
         TypeError: for an unknown parameter.

@@ -22,7 +22,10 @@ def longest_prompt(cfg: DictConfig, max_length: int) -> int:
 
 
 def check_lengths(prompts: Iterable[Prompt], max_length: int, cfg: DictConfig, transformer_config: Any) -> None:
-    """Raise ValueError if a prompt is empty, or if it and `max_length` more tokens exceed the model's positions."""
+    """Raise ValueError if there is no prompt, or if a prompt is empty or too long for the model.
+
+    A prompt is too long if its tokens plus `max_length` new tokens exceed the positions that the model supports.
+    """
     lengths = [len(prompt.tokens) for prompt in prompts]
     if not lengths:
         raise ValueError("there is no prompt to respond to")
@@ -37,7 +40,11 @@ def check_lengths(prompts: Iterable[Prompt], max_length: int, cfg: DictConfig, t
 
 
 def check_tool_calling(policy: GeneratingModel, has_engine: bool) -> None:
-    """Raise ConfigError unless the generation engine can sample episodes; warn if that bypasses an override."""
+    """Raise ConfigError if the policy cannot sample multi-turn episodes with tool calls.
+
+    Episodes need the generation engine, no learned position embeddings, and no override of `policy.infer`. Warn if a
+    subclass overrides `policy.generate`, which the engine does not call.
+    """
     if is_overridden(policy.infer):
         raise ConfigError("model.rs.environment: tool calling cannot use an override of `infer`; remove it")
     if not has_engine or _has_position_table(policy.cfg):

@@ -61,8 +61,9 @@ class TrackLengthGPTModelTextGenerationStrategy(GPTModelTextGenerationStrategy):
     def end_of_generation_condition(
         self, tokens: torch.Tensor, prev: torch.Tensor, eod_id: int, end_strings: list[str]
     ) -> torch.Tensor:
-        """Return which rows the token at position t ends, bool [B], and record each row's first permitted end.
+        """Return which rows have an end token or complete a stop string at the newest position t, bool [B].
 
+        For each row, also record the first such position between `min_length` and `max_length` generated tokens.
         Called on the last pipeline stage, once per position.
 
         Args:
@@ -132,7 +133,7 @@ def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt]) -> l
     """Sample one rollout for each prompt with `policy.generate`. All ranks of a replica call this together.
 
     Raises:
-        AssertionError: if `generate` returns fewer tokens than its strategy has counted.
+        AssertionError: if `generate` returns fewer tokens than were counted during generation.
     """
     if any(suppressed_tokens(generation_config_of(policy.cfg))):
         warn_once("an overridden generate() does not suppress the tokens that the model's generation_config.json lists")

@@ -26,10 +26,10 @@ def masked_loss(
     num_microbatches: int,
     per_micro_batch: bool,
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return a micro-batch's weighted negative log-likelihood, and its unweighted, detached one; float32 scalars.
+    """Return a micro-batch's loss, the weighted negative log-likelihood (NLL), and its unweighted, detached NLL.
 
-    Megatron averages over micro-batches and replicas. The loss is scaled so that this average is the mean over all
-    loss tokens of the global batch.
+    Both are float32 scalars. Megatron averages over micro-batches and replicas. The loss is scaled so that this
+    average is the mean over all loss tokens of the global batch.
 
     Args:
         logprobs, weights: float32 of the same shape; a weight is the mask's entry times the sequence's weight.
@@ -74,9 +74,10 @@ def padded_step(policy: passes.PipelineModel, data_iterator: Iterator[dict], mod
 
 
 def packed_step(policy: passes.PipelineModel, num_loss_tokens: torch.Tensor, num_packs: int) -> Callable:
-    """Return a pipeline step function that runs one of `num_packs` packs and returns its output and loss function.
+    """Return a forward step function for Megatron's pipeline schedule, for `num_packs` packed micro-batches.
 
-    The step starts no collective, because replicas differ in their numbers of packs.
+    The step runs the next pack, and returns the stage's output and the loss function. It starts no collective, because
+    replicas differ in their numbers of packs.
     """
 
     def step(data_iterator: Iterator[Pack], model: torch.nn.Module) -> StepResult:
@@ -93,7 +94,7 @@ def packed_step(policy: passes.PipelineModel, num_loss_tokens: torch.Tensor, num
 
 
 def check_batch_size(batch: Mapping, num_microbatches: int, micro_batch_size: int) -> None:
-    """Raise ValueError unless the batch fills exactly these micro-batches."""
+    """Raise ValueError unless the batch has exactly `num_microbatches * micro_batch_size` rows."""
     if (size := len(rows_of(batch))) != num_microbatches * micro_batch_size:
         raise ValueError(
             f"a batch of {size} rows cannot be split into {num_microbatches} micro-batches of "
@@ -122,13 +123,13 @@ class BatchShare:
             raise ValueError("a batch with weights needs model.rs.loss_normalization=global_batch")
 
     def rows(self) -> passes.Rows:
-        """Return the rows to pack: each sequence's tokens, and its loss mask times its weight."""
+        """Return a pair for each sequence, for sequence packing: its tokens, and its loss mask times its weight."""
         if self._weights is None:
             return self._rows
         return [(tokens, mask * weight) for (tokens, mask), weight in zip(self._rows, self._weights, strict=True)]
 
     def micro_batches(self, count: int) -> list[dict[str, Any]]:
-        """Split the batch into `count` consecutive micro-batches for `padded_step`, with the weights in their masks."""
+        """Split the batch into `count` consecutive padded micro-batches, with the sequence weights in their masks."""
         tokens, masks = self._batch["response_tokens"], self._batch["mask"]
         if self._weights is not None:
             masks = masks.cpu() * self._weights[:, None]

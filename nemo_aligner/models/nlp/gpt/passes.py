@@ -137,7 +137,7 @@ class PackedPasses:
         self._may_be_reducing = False
 
     def is_enabled(self) -> bool:
-        """Return whether to pack rows instead of padding them. Warn once if packing is configured but not supported."""
+        """Return whether to use sequence packing instead of padding. Warn once if it is configured but unsupported."""
         if not self.settings.packing:
             return False
         if (reason := self._unsupported_feature()) is not None:
@@ -159,7 +159,7 @@ class PackedPasses:
         forward_only: bool,
         **options: Any,
     ) -> list[tuple[Pack, Any]]:
-        """Pack the rows, run the packs through the pipeline schedule, and return each pack with its loss report.
+        """Pack the sequences `rows`, run the packs through the pipeline, and return each pack with its loss metrics.
 
         The list is empty on all stages but the last. After an out-of-memory error, the pass is repeated with smaller
         packs where that is possible. Collective over the job.
@@ -204,7 +204,10 @@ class PackedPasses:
         return results
 
     def _can_halve(self) -> bool:
-        """Return whether smaller packs are possible: a failed pack had several rows, and rows may change their pack."""
+        """Return whether an attempt that ran out of memory can be retried with smaller packs of sequences.
+
+        That requires a pack of several sequences, and a loss that is not averaged within each micro-batch.
+        """
         return not is_loss_per_micro_batch(self._policy) and any(pack.num_rows > 1 for pack in self._packs)
 
     def _watched(self, step: Callable, forward_only: bool) -> Callable:
@@ -232,11 +235,10 @@ class PackedPasses:
         return watched_step
 
     def pack(self, rows: Rows, width: int, num_microbatches: int) -> list[Pack]:
-        """Return the packs for rows whose padded length would be `width`.
+        """Pack the sequences `rows`, whose padded length would be `width`, into micro-batches, and return these packs.
 
-        With a loss per micro-batch, each row stays in its micro-batch.
-
-        With pipeline stages there are `num_microbatches` packs, unless a pack size is configured.
+        If the loss is averaged within each micro-batch, each sequence stays in its micro-batch. With pipeline
+        parallelism there are `num_microbatches` packs, unless a pack size is configured.
         """
         config = self._policy.model_parallel_config
         num_stages = parallel_state.get_pipeline_model_parallel_world_size()
@@ -269,10 +271,10 @@ class PackedPasses:
         return packs
 
     def _max_tokens(self, width: int) -> int:
-        """Return the maximum number of tokens in a pack.
+        """Return the maximum number of tokens in a packed micro-batch.
 
         It is the configured size, if there is one. Otherwise it is the size of a padded micro-batch of this width,
-        doubled if fused layers halve the memory per token, and at least `affordable_tokens`.
+        doubled if fused layers halve the memory per token, and at least `affordable_tokens`, which is known to fit.
 
         With fused layers a token in a pack takes about half of the memory of a padded one, or less if the latter had
         unfused attention or all logits (benchmarks/train_step.py). The layers' own modules save as much per token as

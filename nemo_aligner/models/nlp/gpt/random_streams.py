@@ -15,7 +15,7 @@ class RandomStreams:
         self._key, self._num_responses = key, 0
 
     def next_ids(self, count: int, given: torch.Tensor | None) -> list[tuple[int, ...]]:
-        """Return the stream ids of the next `count` responses, and advance the response counter.
+        """Return the ids of the random streams for the next `count` responses, and advance the response counter.
 
         The ids are the rows of `given`, int64 [count, any], or else pairs of the data-parallel rank and the counter.
         """

@@ -14,7 +14,7 @@ class ReferenceWeights:
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
-        """Give the parameters their reference values within the block. Meanwhile, a GPU holds both sets of weights.
+        """Swap in the reference policy's weights within the block. Meanwhile, a GPU holds both sets of weights.
 
         The parameters' own memory is not written, so optimizer buffers and CUDA graphs that point into it stay valid.
         """

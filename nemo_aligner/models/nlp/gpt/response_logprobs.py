@@ -26,7 +26,7 @@ from nemo_aligner.tensors import round_up
 
 @torch.no_grad()
 def response_logprobs(policy: PipelineModel, packed: PackedPasses, rollouts: Sequence[Rollout]) -> list[float]:
-    """Return each rollout's log-probability: the sum over the model's own tokens, in nats.
+    """Return each rollout's log-probability under the policy: the sum over the tokens that it sampled, in nats.
 
     It is computed at temperature 1 and without dropout. Collective over the job, each replica with its own rollouts;
     call it outside `prepare_for_inference`. A forward pass has no more tokens than a forward pass in training.
@@ -51,7 +51,10 @@ def response_logprobs(policy: PipelineModel, packed: PackedPasses, rollouts: Seq
 
 
 def _of_packs(policy: PipelineModel, packed: PackedPasses, rows: list[Rollout], width: int) -> torch.Tensor:
-    """Return each row's summed log-probability from packed passes, float64 [rows], valid on the last stage."""
+    """Return each response's total log-probability, float64 [rows], from forward passes with sequence packing.
+
+    The result is valid only on the last pipeline stage.
+    """
     # A token's weight in its pack is the number of its row, from 1, so that the sums can be split by row.
     numbered = [(each.tokens, each.loss_mask() * number) for number, each in enumerate(rows, start=1)]
 
@@ -67,7 +70,10 @@ def _of_packs(policy: PipelineModel, packed: PackedPasses, rows: list[Rollout], 
 
 
 def _of_padded_rows(policy: PipelineModel, rows: list[Rollout], width: int) -> torch.Tensor:
-    """Return each row's summed log-probability from padded passes, float64 [rows], valid on the last stage."""
+    """Return each response's total log-probability, float64 [rows], from forward passes over padded micro-batches.
+
+    The result is valid only on the last pipeline stage.
+    """
     batch, size = RolloutBatch(rows, policy.tokenizer.eos_id, width), policy.cfg.micro_batch_size
     parts = zip(batch["response_tokens"].split(size), batch["mask"].split(size), strict=True)
 
