@@ -52,10 +52,11 @@ class ApexOptimizer(PlainOptimizer):
             yield from _tensors_of(bucket)
 
     def dither(self, seed: int) -> None:
-        """Dither the master weights. A bucket has them in float32, or has only the 16 bits that its weights lack.
+        """Add noise below bf16's precision to the master weights, so that later steps round to bf16 stochastically.
 
-        Apex rebuilds a master weight by adding this signed remainder to the bits of the bf16 weight. The remainders
-        must still be zero, since dithering others would also change the weights.
+        An Apex bucket has its master weights in float32, or has only the 16 bits that its bf16 weights lack. Apex
+        rebuilds a master weight by adding this signed remainder to the bits of the bf16 weight. The remainders must
+        still be zero, since dithering nonzero remainders would also change the weights.
         """
         for bucket in self.optimizer.state["buckets"]:
             for fragment in bucket.fragments:
@@ -76,13 +77,13 @@ class ApexOptimizer(PlainOptimizer):
 
 
 def _step_bucket_by_bucket(optimizer: Any, offload: OptimizerOffload) -> None:
-    """Stream offloaded buckets through the GPU in the optimizer's step.
+    """Patch Apex's optimizer so that its step moves offloaded state through the GPU, one bucket at a time.
 
     Parameters must have storage separate from the state, as in bf16 with `megatron_amp_O2`.
 
-    Apex 25.04 steps all buckets in one or two calls of a private method, without a hook in between. Removal: once it
-    has one. tests/gpu/test_training_script.py detects a change of that method: it compares the losses with a streamed
-    state to those with a resident one.
+    Apex 25.04 steps all buckets in one or two calls of a private method, without a hook in between. Removal: once
+    Apex has such a hook. tests/gpu/test_training_script.py detects a change of that method: it compares the losses
+    with a streamed state to those with a resident one.
     """
     step_of_buckets = optimizer._local_step
 

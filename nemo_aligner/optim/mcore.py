@@ -83,9 +83,10 @@ class McoreOptimizer(PlainOptimizer):
 
     @contextmanager
     def being_built(self, streams_state: bool) -> Iterator[None]:
-        """Free the GPU gradient buffers within the block if `streams_state`, and reallocate them as zeros afterwards.
+        """Free the GPU gradient buffers while the block builds the optimizer, and reallocate them as zeros afterwards.
 
-        Master weights that are to leave the GPU are then created in the memory of the gradients, which is as large.
+        This happens only with `streams_state`, which keeps the optimizer state on the host. Master weights that are to
+        leave the GPU are then created in the memory of the gradients, which is as large.
         """
         buffers = [each for chunk in self.model.model for each in chunk.buffers + chunk.expert_parallel_buffers]
         gradients = [buffer.grad_data for buffer in buffers if streams_state and buffer.grad_data.is_cuda]
@@ -99,11 +100,12 @@ class McoreOptimizer(PlainOptimizer):
             gradient.zero_()
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
-        """Finish a new optimizer: create its moments, make it step in parts, and let checkpoints use offloaded state.
+        """Finish setting up a new optimizer: create Adam's moments, and patch its step and its checkpoint methods.
 
-        It always steps part by part, because torch's Adam makes temporary tensors as large as all that it steps at
-        once. Biases and norms are exempted from weight decay, and gradient accumulation fusion is switched on where it
-        is safe.
+        The patched step updates a few parameters at a time, because torch's Adam makes temporary tensors as large as
+        all that it steps at once. Checkpoints read and write offloaded state on the host. With `streams_state`, the new
+        state is offloaded to the host at once. Biases and norms are exempted from weight decay, and gradient
+        accumulation fusion is switched on where it is safe.
         """
         for distributed in self.optimizer.distributed_optimizers:
             # Megatron's scheduler, which NeMo does not use, would exempt biases and norms from weight decay
@@ -179,7 +181,7 @@ class _Shard(NamedTuple):
 
 
 def _create_moments(adam: torch.optim.Optimizer, part: list[_Shard]) -> None:
-    """Create Adam's moments, as zeros, for the shards in `part`.
+    """Create Adam's moments, as zeros, for the parameter shards in `part`.
 
     The first step would create them, but a checkpoint may be written earlier, and offloading needs the state's size up
     front.
@@ -192,7 +194,10 @@ def _create_moments(adam: torch.optim.Optimizer, part: list[_Shard]) -> None:
 
 
 def _step_in_parts(distributed: Any, offload: OptimizerOffload) -> None:
-    """Patch a `DistributedOptimizer` to step one part at a time, streaming offloaded parts through the GPU."""
+    """Patch a `DistributedOptimizer` so that its step updates one size-limited set of parameter shards at a time.
+
+    If the optimizer state is offloaded to the host, each set's state is moved through the GPU for its update.
+    """
     adam, parts = distributed.optimizer, list(_parts(distributed))
     step_all = adam.step
     # Apex's and Transformer Engine's Adam count the steps of a group, torch's those of a parameter

@@ -45,17 +45,17 @@ class StatePlacement:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether `offload` moves anything: it is configured, and a distributed optimizer has been built."""
+        """Whether the optimizer state can be offloaded: offloading is on, and a distributed optimizer exists."""
         model = self._model
         return model.to_offload_adam_states and model.with_distributed_adam and model._optimizer is not None
 
     @property
     def is_saved_from_host(self) -> bool:
-        """Whether checkpoints are written from the host copy."""
+        """Whether checkpoints take the optimizer state from its offloaded copy on the host."""
         return self.is_enabled and kind_of(self._model.cfg.optim.name).saves_from_host and not on_cpu()
 
     def offload(self) -> None:
-        """Move the state to the host, also while it is being prefetched."""
+        """Move the optimizer state to the host, if offloading is enabled, even while the state is being prefetched."""
         manager = self._model.distributed_adam_offload_manager
         if manager is None:
             manager = self.copies if self.is_enabled else contextlib.nullcontext()
@@ -64,14 +64,17 @@ class StatePlacement:
         self.is_prefetching = False
 
     def prefetch(self) -> None:
-        """Start the copies to the GPU. Without enough memory the state stays on the host, and `onload` moves it."""
+        """Start copying the offloaded optimizer state to the GPU, without waiting for the copies.
+
+        If the GPU has too little memory, the state stays on the host until `onload` moves it.
+        """
         self.is_prefetching = True
         if self._model.distributed_adam_offload_manager is not None:
             with contextlib.suppress(torch.OutOfMemoryError):
                 self.copies.start_onload()
 
     def onload(self) -> None:
-        """Make the state usable on the GPU. After a `torch.OutOfMemoryError`, it is still on the host."""
+        """Move the optimizer state back to the GPU. If that raises `torch.OutOfMemoryError`, it stays on the host."""
         if (manager := self._model.distributed_adam_offload_manager) is not None:
             manager.__exit__(None, None, None)
             self._model.distributed_adam_offload_manager = None
@@ -81,7 +84,7 @@ class StatePlacement:
     def building_optimizer(self) -> Iterator[None]:
         """Prepare for the model to build its optimizer within the block, and finish the new optimizer afterwards.
 
-        A streamed state may be created on the host.
+        If the optimizer state is to stay on the host during training (`is_streamed`), it may be created there.
         """
         with optimizer_of(self._model).being_built(self.is_streamed):
             yield

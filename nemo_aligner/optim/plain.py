@@ -52,7 +52,7 @@ class PlainOptimizer:
         """Prepare the gradient buffers, after `zero_grad`."""
 
     def reduce_gradients(self) -> None:
-        """Finish reducing the gradients left by the schedule, so that each is reduced exactly once."""
+        """Finish reducing the gradients over ranks after the backward pass, so that each is reduced exactly once."""
         self._reduce_partial_gradients()
         if parallel_state.get_expert_model_parallel_world_size() > 1:
             _average_with_parallel_experts(self._parameters_with_grad())
@@ -86,7 +86,7 @@ class PlainOptimizer:
         return iter(())
 
     def dither(self, seed: int) -> None:
-        """Dither the master weights of the bf16 parameters, so that every later step rounds stochastically."""
+        """Add noise below bf16's precision to the master weights, so that later steps round to bf16 stochastically."""
         groups = zip(self.optimizer.fp32_from_float16_groups, self.optimizer.float16_groups, strict=True)
         for masters, weights in groups:
             for master, weight in zip(masters, weights, strict=True):
@@ -99,7 +99,7 @@ class PlainOptimizer:
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """Finish setting up a new optimizer; this base class only rejects `streams_state`.
 
-        With `streams_state`, a subclass makes the step stream the offloaded state through the GPU.
+        `streams_state` asks to keep the optimizer state on the host and to move it through the GPU in each step.
 
         Raises:
             ValueError: with `streams_state`, which needs a distributed optimizer.
@@ -114,7 +114,7 @@ class PlainOptimizer:
         return (self.optimizer if self.model.megatron_amp_O2 else self.model).get_parameters_with_grad()
 
     def _reduces_in_backward(self) -> bool:
-        """Return whether NeMo's wrapper reduces each gradient as soon as the backward pass produces it."""
+        """Return whether NeMo's optimizer wrapper all-reduces each gradient as soon as it has been computed."""
         return getattr(self.optimizer, "async_master_grads_allreudce", False)  # NeMo's name
 
     def _reduce_partial_gradients(self) -> None:

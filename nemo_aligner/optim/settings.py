@@ -37,9 +37,10 @@ def kind_of(name: str) -> OptimizerKind:
 
 
 def rounding_obstacle(precision: object, has_master_weights: bool | None) -> str | None:
-    """Return the setting that training lacks for stochastic rounding; None if it lacks none.
+    """Return the setting that stochastic rounding still needs, as "key=value", or None if nothing is missing.
 
-    The arguments are `trainer.precision` and `model.megatron_amp_O2`.
+    Only bf16 training without master weights lacks a setting. The arguments are `trainer.precision` and
+    `model.megatron_amp_O2`.
     """
     return f"{O2}=True" if is_bf16(precision) and not has_master_weights else None
 
