@@ -14,8 +14,9 @@ def weigh_group(group: Sequence[Rollout], passes: Callable[[Rollout], bool], num
     """Choose at most `num_select` of one prompt's rollouts, set their `weight` by MaxRL's advantages, and return them.
 
     Truncated and empty responses count as wrong, and unscored ones are ignored. A prompt whose responses are all
-    correct or all wrong is skipped. If not all fit, correct and wrong responses get half of the places each, as far as
-    there are enough. Their weights are scaled up to stand for those left out, which preserves the expected gradient.
+    correct or all wrong is skipped. If there are more than `num_select` responses, half of the chosen ones are correct
+    and half are wrong, as far as there are enough of each. Their weights are scaled up to stand for the responses left
+    out, which preserves the expected gradient.
 
     Args:
         group: in sampling order, so that the first ones are a random subset.

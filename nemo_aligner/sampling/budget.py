@@ -63,7 +63,7 @@ class PromptGroup:
         self._decided: list[int] = []  # the numbers of those that are accepted or rejected
 
     def need(self) -> Need:
-        """Return a new queue of the prompt's missing samples, for a source to start them from."""
+        """Return a new `Need`, which tells the sampler how many more responses to generate for this prompt."""
         budget, known = self._budget, [each.number for each in self.rollouts]
         if not budget.is_adaptive:
             return Need(self.limit, self.limit, known)
@@ -72,9 +72,10 @@ class PromptGroup:
         return Need(budget.num_accepted, limit, known, self._decided)
 
     def decide(self, rollouts: Collection[Rollout]) -> Judgement:
-        """Add newly scored rollouts, update `accepted`, and return the decision for the prompt's sampling queue.
+        """Add newly scored rollouts, update which of the prompt's rollouts are `accepted`, and return a `Judgement`.
 
-        The budget must be adaptive. A rollout without a reward is rejected.
+        The `Judgement` tells the sampler which samples were scored, how many are accepted, and from which sample number
+        on no more are needed. Sampling must be adaptive. A rollout without a reward is rejected.
         """
         assert self._budget.accept is not None
         for rollout in rollouts:
@@ -89,7 +90,10 @@ class PromptGroup:
         return self._budget.is_adaptive and len(self.accepted) == self._budget.num_accepted
 
     def is_needed(self, rollout: Rollout) -> bool:
-        """Return whether the rollout may still be trained on, that is, whether it is not surplus."""
+        """Return whether the rollout may still be trained on: the prompt's earlier samples do not yet fill its quota.
+
+        The quota is the number of accepted responses at which adaptive sampling stops.
+        """
         return self._first_surplus is None or rollout.number < self._first_surplus
 
     @property

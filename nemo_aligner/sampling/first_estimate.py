@@ -25,9 +25,10 @@ class FirstEstimate:
         self._seconds, self._num_tokens, self._is_over = 0.0, 0, False
 
     def observe(self, num_tokens: int, is_first_step: bool) -> None:
-        """Record an engine step of `num_tokens` tokens, and print the estimate once enough time has been measured.
+        """Record a generation step of `num_tokens` tokens, and once the speed is known, print the run's sampling time.
 
-        The first step of a phase only starts the clock, because it prefills prompts and loads kernels.
+        This estimate is printed at most once, and not for a short run. The first step of a sampling phase only starts
+        the clock, because it prefills prompts and loads kernels.
         """
         now = time.monotonic()
         if not is_first_step and self._last_step is not None:

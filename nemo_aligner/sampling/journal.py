@@ -55,7 +55,7 @@ class Journal:
         self._file: io.BufferedWriter | None = None
 
     def read(self) -> Iterator[Entry]:
-        """Yield the saved responses and the current reward's scores, in the order in which they were written."""
+        """Yield the journal's responses, and its scores from the current reward function, in the order of writing."""
         for event in self._events():
             if (line := event.get("response")) is not None:
                 yield Entry((line["prompt_index"], line["number"]), line)
@@ -65,11 +65,11 @@ class Journal:
                     yield Entry((prompt, number), None, fields, judged_reasoning)
 
     def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
-        """Return an iterator over each score's prompt index, rollout number and fields, whichever reward gave it."""
+        """Return an iterator over (prompt index, rollout number, score fields), from any reward function."""
         return (score for event in self._events() for score in event.get("rewards", ()))
 
     def num_discarded(self) -> int:
-        """Return how many rollouts have a score from another reward, and none from the current reward."""
+        """Return how many saved rollouts were scored only by a reward function other than the current one."""
         own, others = set[Key](), set[Key]()
         for event in self._events():
             keys = ((prompt, number) for prompt, number, fields in event.get("rewards", ()))
@@ -88,7 +88,10 @@ class Journal:
         return by in self._same_rewards or (FORMAT_KEY not in event and by == self._reward_in_0_4)
 
     def saved(self) -> dict[Key, SavedRollout]:
-        """Return each rollout's newest line and its scores, if it has any, by prompt index and rollout number."""
+        """Return each rollout's newest saved response, with its scores if any, by (prompt index, rollout number).
+
+        Only scores from the current reward function are included.
+        """
         saved: dict[Key, SavedRollout] = {}
         for key, new_line, scores, judged_reasoning in self.read():
             line = new_line or saved[key].line
@@ -97,7 +100,7 @@ class Journal:
         return saved
 
     def settings(self) -> dict[str, Any]:
-        """Return the settings that `add_settings` wrote in the file's first line."""
+        """Return the settings with which the journal's rollouts were made, from the first line of its file."""
         with open(self.path, "rb") as file:
             return json.loads(file.readline())["settings"]
 
@@ -111,11 +114,11 @@ class Journal:
         self.add_scores([(each.prompt.index, each.number, each.score_fields()) for each in rollouts])
 
     def add_scores(self, scores: Sequence[tuple[int, int, dict[str, Any]]]) -> None:
-        """Append scores of the current reward. Each is a prompt index, a rollout number and `score_fields`."""
+        """Append scores from the current reward function, each as (prompt index, rollout number, score fields)."""
         self._append([{"rewards": scores, "by": self._reward}] if scores else [])
 
     def close(self) -> None:
-        """Sync the file to disk and close it, if it is open."""
+        """Sync the journal's file to disk and close it, if it is open."""
         if self._file is not None:
             with self._file as file:
                 self._file = None

@@ -15,7 +15,10 @@ _FIELDS = ("response", "is_end", "is_empty", "reward", "parts", "details", "numb
 
 
 def read_legacy(path: Path) -> tuple[dict[str, Any], dict[Key, SavedRollout]]:
-    """Return the settings that a legacy file was made with, and its rollouts by prompt index and rollout number."""
+    """Read a `.pt` file of rollouts that version 0.1.0 to 0.4.0 saved for an interrupted training step.
+
+    Return the settings with which the rollouts were made, and the rollouts by (prompt index, rollout number).
+    """
     stored = torch.load(path, weights_only=True)
     if "rollout_batches" in stored:  # of version 0.1.0
         saved = [_as_saved(rollout) for columns in stored["rollout_batches"] for rollout in _from_columns(columns)]

@@ -43,13 +43,17 @@ class Retry:
     def is_cheap(self, group: Sequence[Rollout]) -> bool:
         """Return whether a prompt's responses are short enough on average to retry, counting duplicates as 0 tokens.
 
-        Every retry requires this. A stand-in prompt is never cheap.
+        Every retry requires this. The result is False for a stand-in prompt, which is never trained on.
         """
         num_tokens = sum(each.num_sampled for each in without_repetitions(group))
         return not group[0].prompt.is_stand_in and num_tokens <= self._max_tokens * len(group)
 
     def choose(self, groups: Collection[Sequence[Rollout]]) -> list[Sequence[Rollout]]:
-        """Return the groups to retry among this replica's scored groups. Collective over the data-parallel group."""
+        """Return the groups, each one prompt's scored rollouts, whose prompts should get further samples.
+
+        These are the unsolved prompts whose responses are short on average. If another prompt got one of the responses
+        too, duplicates count as 0 tokens. `groups` has this replica's prompts. Collective over the data-parallel group.
+        """
         if self.acceptance is not None:
             passes = self.acceptance.passes
             unsolved = [of for of in groups if sum(each.is_fit and passes(each) for each in of) < self.num_wanted]
@@ -88,7 +92,7 @@ def exploring_params(own: SamplingParams, settings: RetrySettings) -> dict[str, 
 
 
 def _shared_responses(groups: Iterable[Sequence[Rollout]]) -> set[bytes]:
-    """Return the responses, as token bytes, that were sampled for more than one prompt, as a wordy label is.
+    """Return the responses, as token bytes, that were sampled for more than one prompt, such as a long class label.
 
     Collective over the data-parallel group.
     """

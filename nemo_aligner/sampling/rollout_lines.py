@@ -10,7 +10,7 @@ from nemo_aligner.rollout import PART_PREFIX, Prompt, Rollout, shortest_reward
 
 
 def as_line(rollout: Rollout) -> dict[str, Any]:
-    """Return a rollout as a dict with the keys of a run's rollout log. The rollout must have its completion."""
+    """Return a rollout as a dict with the keys of a run's rollout log. Its text must have been parsed already."""
     place = {"prompt_index": rollout.prompt.index, "number": rollout.number}
     return {**place, **rollout.parsed.as_fields(), **rollout.score_fields(), "record": rollout.prompt.record}
 
@@ -27,14 +27,17 @@ def from_line(line: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
 
 
 def set_scores(rollout: Rollout, fields: Mapping[str, Any]) -> None:
-    """Set the rollout's reward, reward parts and details from stored `score_fields`. A null reward becomes NaN."""
+    """Set the rollout's reward, reward components and details from the saved `fields`. A null reward becomes NaN."""
     rollout.reward, rollout.details = _or_nan(fields["reward"]), fields.get("details") or {}
     named = (name for name in fields if name.startswith(PART_PREFIX))
     rollout.parts = {name.removeprefix(PART_PREFIX): _or_nan(fields[name]) for name in named}
 
 
 def with_shortest_rewards(line: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored line or example with its rewards as they are written today; see `shortest_reward`."""
+    """Return a copy of a saved rollout or example, with float32 artifacts removed from its rewards.
+
+    For example, 0.699999988079071 becomes 0.7.
+    """
     return {key: shortest_reward(x) if "reward" in key and isinstance(x, float) else x for key, x in line.items()}
 
 

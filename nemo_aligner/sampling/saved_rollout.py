@@ -61,10 +61,10 @@ class SavedRollout:
         return self._environment is None or can_be_restored(self._environment, environment)
 
     def answers(self, prompt: Prompt) -> bool:
-        """Return whether this rollout was sampled for `prompt`: the prompt's tokens or its record's content match.
+        """Return whether this saved rollout was sampled for `prompt`, by comparing the prompt's tokens or content.
 
-        The line must be from `token_line`. The tokens may differ for the same chat, as some chat templates write
-        today's date.
+        The rollout must have been saved as tokens. Either match suffices: the tokens may differ for the same chat, as
+        some chat templates write today's date.
         """
         tokens = self.line["tokens"]
         if prompt.tokens.tolist() == tokens["prompt"]:
@@ -79,15 +79,15 @@ class SavedRollout:
 
 
 def text_line(rollout: Rollout) -> dict[str, Any]:
-    """Return a journal line that stores the rollout as text, with its environment. It must have its completion.
+    """Return a dict that stores the rollout as text, with its environment, for the journal from which a run resumes.
 
-    The prompt's record is left out, as the prompt file has it.
+    The rollout's text must have been parsed already. The prompt's record is left out, as the prompt file has it.
     """
     return {**as_line(rollout), "record": None, **_environment_field(rollout)}
 
 
 def token_line(rollout: Rollout) -> dict[str, Any]:
-    """Return a journal line that stores a local model's rollout as tokens, with all that training needs."""
+    """Return a dict that stores a local model's rollout as tokens, for the journal from which training resumes."""
     prompt, episode = rollout.prompt, rollout.episode
     tokens = {
         "prompt": prompt.tokens.tolist(),
@@ -103,7 +103,7 @@ def token_line(rollout: Rollout) -> dict[str, Any]:
 
 
 def encode_environment(plain: Plain) -> str:
-    """Return an environment's plain state as base64 text, for the key "environment" of a journal line.
+    """Serialize an environment's saved state to base64 text, for the key "environment" of a saved rollout.
 
     The state's attributes are bytes, which JSON cannot hold.
     """
@@ -119,7 +119,7 @@ def _environment_field(rollout: Rollout) -> dict[str, str]:
 
 
 def _from_tokens(tokens: Mapping[str, Any], prompt: Prompt, number: int) -> Rollout:
-    """Rebuild a rollout from a line's "tokens", and overwrite `prompt.tokens` with the saved prompt's tokens."""
+    """Rebuild a rollout from its saved token fields, and overwrite `prompt.tokens` with the saved prompt's tokens."""
     prompt.tokens = _as_ids(tokens["prompt"])
     rollout = Rollout(prompt, _as_ids(tokens["response"]), tokens["is_end"], tokens["is_empty"], number=number)
     if tokens.get("logprob") is not None:

@@ -38,8 +38,10 @@ class StepRewards:
     def unsolved(self) -> set[int]:
         """Return the indices of the prompts for which further samples may find a better response.
 
-        If several prompts reach the step's highest reward, these are all prompts below it. Otherwise they are the
-        prompts whose responses all tie below it, and the prompts with partial credit. A continuous reward has none.
+        If several prompts reach the step's highest reward, these are all prompts below that reward. Otherwise they are
+        the prompts whose responses all tie below it, and the prompts with partial credit: a best reward in the lower
+        half of the step's range that several prompts share. With a continuous reward, nothing ties and the result is
+        empty.
         """
         has_maximum = self._num_with_best[self._top] > 1
         below = {index for index, (_, best) in self.ranges.items() if best < self._top}
@@ -48,8 +50,9 @@ class StepRewards:
     def skipped(self) -> set[int]:
         """Return the indices of the prompts to leave out of training.
 
-        These are the prompts whose best response is probably wrong, and the lowest prompts with partial credit, as far
-        as they outnumber the better prompts.
+        The prompts whose best response is probably wrong are left out. Of the prompts with partial credit (a low best
+        reward that several share), only the best are kept: as many as there are prompts whose best reward is in the
+        upper half of the step's range.
 
         Many responses with partial credit would crowd out a rare way to full credit. Some stay, since a low reward may
         also be the highest that their prompts allow.

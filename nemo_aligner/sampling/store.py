@@ -11,7 +11,10 @@ class RolloutStore(Protocol):
     """Decides when a phase writes to its `Journal`. All ranks make the same calls."""
 
     def load(self, prompts: Sequence[Prompt], max_rollouts: int) -> list[Rollout]:
-        """Return the rollouts that an earlier start saved, scored or not, with numbers below `max_rollouts`."""
+        """Return the rollouts, scored or not, that an earlier launch of the run saved for these prompts.
+
+        Only rollouts whose sample number is below `max_rollouts` are returned.
+        """
 
     def add_responses(self, rollouts: Collection[Rollout]) -> None:
         """Record rollouts that have just ended. The store decides when to write them."""
@@ -20,7 +23,7 @@ class RolloutStore(Protocol):
         """Record the rewards of rollouts that have just been scored. The store decides when to write them."""
 
     def guarding(self, needed: Callable[[], list[Rollout]]) -> contextlib.AbstractContextManager:
-        """Return a context manager for the whole phase, which may save the phase's work after an error.
+        """Return a context manager around a whole sampling phase, which may save the phase's rollouts after an error.
 
         `needed` returns the rollouts that are worth saving.
         """
