@@ -31,9 +31,14 @@ class NormedExperts(Mixer):
         return self.output(x_TH, trains=context.trains)
 
     def output(self, x_MH: torch.Tensor, trains: bool = True, sequence_parallel: bool = False) -> torch.Tensor:
-        """Return the sum [M, H] of the normalized outputs of the routed experts and of the dense MLP.
+        """Return the dense MLP's output plus the routed experts' weighted sum, [M tokens, H hidden size].
 
-        The result is differentiable if `trains` is set. The call is collective over the same ranks as `mixture`.
+        Each of the two branches has its own norm before and after it. All tensor-parallel ranks must call this
+        together, and so must the expert-parallel ranks if the experts are split among them.
+
+        Args:
+            trains: whether the result must be differentiable.
+            sequence_parallel: `x_MH` and the result hold only this tensor-parallel rank's tokens.
         """
         routed, hidden_MH = replace(self.experts, shared=None), _normed(x_MH, self.routed_norm)
         for_router_MH = normalize_without_weight(x_MH, self.routed_norm.eps) * self.router_scale * x_MH.size(1) ** -0.5

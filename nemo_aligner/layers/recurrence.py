@@ -175,10 +175,15 @@ class LinearRecurrence(Recurrence):
         return self._gated(output_BNV, heads[2], gate_BNV).to(signal_BC.dtype)
 
     def _split(self, projected_TP: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Split the input projection into the convolution's input [T, C], the output gates [T, N, V] and the rates.
+        """Split the input projection of T tokens into the convolution's input, the output gates and the rates.
 
-        The rates [1 or 2, T, N] are each head's raw values for its decay and, in the delta rule, for beta. The gates
-        and the rates are float32.
+        No activation is applied. There are N value heads of V channels each.
+
+        Returns:
+            The queries, keys and values to convolve, [T, channels].
+            The output gates, float32 [T, N, V].
+            The rates, float32 [1 or 2, T, N]. The last sets how fast a head's state decays. Gated DeltaNet has another
+            before it, whose sigmoid (beta) is how strongly a token is written into the state.
         """
         spec = self.spec
         heads_per_group, num_convolved = spec.num_heads // spec.num_groups, spec.num_convolved // spec.num_groups

@@ -110,7 +110,11 @@ class SelectionWatch:
 
     @property
     def is_stuck_on_lowest(self) -> bool:
-        """Whether each of the last four steps trained on a response with the lowest reward since this process began."""
+        """Whether each of the last four steps has trained on a response with the lowest reward so far.
+
+        The lowest is over all responses, selected or not, of the steps that this process has taken. It is False while
+        all rewards are the same nonzero value, and in a run with a reward threshold or random selection.
+        """
         return self._num_steps_on_lowest >= _STEPS_ON_LOWEST
 
     def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame, caveat: str) -> None:

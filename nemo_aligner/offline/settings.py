@@ -30,7 +30,7 @@ class Sampling:
 
     @property
     def params(self) -> dict[str, Any]:
-        """These settings under the keys of `model.rs.sampling_params`."""
+        """The sampling settings under the keys of `model.rs.sampling_params`."""
         params: dict[str, Any] = {"use_greedy": True} if self.temperature == 0 else {"temperature": self.temperature}
         return {"end_strings": [*self.end_strings], **params, **({} if self.top_p is None else {"top_p": self.top_p})}
 

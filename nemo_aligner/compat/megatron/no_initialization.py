@@ -14,10 +14,11 @@ from megatron.core.tensor_parallel import layers
 
 @contextlib.contextmanager
 def uninitialized_weights() -> Iterator[None]:
-    """Skip the weight initialization of linear layers and embeddings that are built on the CPU within the context.
+    """Have megatron-core's tensor-parallel linear layers and embeddings skip their CPU initialization in the context.
 
-    Their weights are arbitrary, so the caller must load all of them. Skipping also changes which numbers torch's
-    generator draws afterwards, so functions that users' scripts call do not use this context.
+    Their weights are arbitrary, so the caller must load all of them. Plain `torch.nn` layers are not affected. Skipping
+    also changes which numbers torch's generator draws afterwards, so functions that users' scripts call do not use this
+    context.
     """
     initialize = layers._initialize_affine_weight_cpu
 

@@ -183,11 +183,11 @@ class TagChoice:
         return self._tried(call, [{**example, "responses": [each]} for each in made_up])
 
     def _tried(self, call: Call, examples: Sequence[Columns]) -> Finding:
-        """Return a verdict on whether the reward function expects the opening reasoning tag (`<think>`).
+        """Score each example with and without the opening `<think>` tag, and return which the reward function expects.
 
-        Each example is scored with and without the tag, and the verdict follows from the scores. But if the function is
-        seen to prepend a second tag itself, the verdict is "adds", or "unclear" if the scores say that it needs the
-        tag.
+        The result is "with" or "likely_without" if that form has the higher best score and further calls confirm it,
+        "tied" for equal scores, "zeros" if the examples fail either way, and otherwise "unclear". If the function's
+        variables hold the response with the tag doubled, the result is "adds", except that "with" becomes "unclear".
         """
         values = []
 
