@@ -24,7 +24,7 @@ def reference_calls(record: Mapping[str, Any]) -> list[Call]:
     answer, tools = record.get("answer"), parameters_of(tools_of(record))
     value = parsed(answer.strip()) if isinstance(answer, str) else answer
     try:
-        if isinstance(value, str) and (message := _message_with_text(answer, record)):
+        if isinstance(value, str) and value and (message := _message_with_text(answer, record)):
             value = message
         return [] if value == "" else _calls_in(value, tools)
     except ValueError as error:

@@ -227,3 +227,10 @@ def test_different_calls_are_not_reported_as_one_answer(cli, server):  # noqa: F
         None, "tool_calls", tool_calls=as_openai(calls[int(x["messages"][0]["content"]) % 2])
     )
     assert "gives one answer" not in cli("evaluate", server.url, "--prompts p.jsonl --reward tool_calls")
+
+
+def test_a_response_without_text_is_not_the_source_of_an_empty_reference(cli):  # noqa: F811
+    response = assistant("", tool_calls=as_openai(OSLO))
+    write("r.jsonl", [{"messages": [user("Hi")], "tools": TOOLS, "answer": "", "response": response}])
+    cli("score r.jsonl --reward tool_calls")
+    assert read("r.jsonl")[0]["reward"] == 0
