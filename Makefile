@@ -77,6 +77,7 @@ test-exhaustive: $(INSTALLED)-test-slow $(SMOLLM2).nemo | browser slurm .megatro
 # Before a release: all that CI leaves out, and then CI itself, which is least likely to fail.
 test-all: test-pytriton test-newest-python test-image
 	$(MAKE) test $(ON_NEWEST)
+	TEST_UNPATCHED_LIBRARIES=1 $(MAKE) test
 	$(MAKE) test-exhaustive
 	.ci/run
 

@@ -49,7 +49,7 @@ def prepare_libraries():
             importlib.import_module(f"transformers.models.{family}.modeling_{family}")
         del sys.modules["fla"]
     shortcuts.apply()
-    if INTERPRETED:
+    if INTERPRETED and shortcuts.PATCHES_LIBRARIES:
         importlib.import_module("tests.support.triton_shortcuts").apply()
 
 
@@ -72,8 +72,10 @@ def pytest_collection(session):
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_setupnodes(config):
     from tests.support.collect_once import fork_xdist_workers
+    from tests.support.shortcuts import PATCHES_LIBRARIES
 
-    fork_xdist_workers(config)
+    if PATCHES_LIBRARIES:
+        fork_xdist_workers(config)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -17,6 +17,8 @@ from tests.support.fork_server import ForkedPopen, start_server
 
 WITH_REPORT = "TEST_READS_THE_REPORT"  # a run writes its report.html if this environment variable is set
 WORKER_SERVER = "TEST_WORKER_SERVER"  # without this environment variable, workers start in a new interpreter
+# With this environment variable, the internals of OmegaConf, xdist and Triton's interpreter stay as users have them.
+PATCHES_LIBRARIES = not os.environ.get("TEST_UNPATCHED_LIBRARIES")
 _WORKER_MODULES = (
     "environments.worker", "rewards.functions.worker", "rewards.graders.labels", "rewards.graders.openai.reward",
     "rewards.graders.texts",
@@ -27,7 +29,8 @@ def apply():
     from nemo_aligner.algorithms import recovery
     from nemo_aligner.workers import process
 
-    omegaconf_shortcuts.apply()
+    if PATCHES_LIBRARIES:
+        omegaconf_shortcuts.apply()
     _write_only_reports_that_are_read()
     process.subprocess = SimpleNamespace(Popen=_start_worker, PIPE=subprocess.PIPE, STDOUT=subprocess.STDOUT)
     # Each client of an endpoint loads the system's certificates, although the tests' servers use plain HTTP.
