@@ -31,6 +31,7 @@ Checksums = dict[str, str]  # by the path of each file within an output; "." for
 # The files of an export that users are meant to edit, each with the name that ours gets next to an edited one
 _SPARE_NAMES = {CARD: SPARE_CARD, MODELFILE: SPARE_MODELFILE}
 _EDITABLE = {*_SPARE_NAMES, *_SPARE_NAMES.values()}
+WITH_PROMPT = " with the prompt"  # ends the `source` of an export with --with-prompt
 
 
 class Outputs:
@@ -110,7 +111,7 @@ class Outputs:
         (files,) = self._written[self._key(path)]
         if files.keys() & {MODELFILE, SPARE_MODELFILE} and not _exists(path / MODELFILE):
             return False
-        files = {name: checksum for name, checksum in files.items() if name not in _EDITABLE}
+        files = {name: checksum for name, checksum in files.items() if name not in self._editable(path)}
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
@@ -235,9 +236,17 @@ class Outputs:
             return True
         own = self._own_files(path) if own is None else own
         versions = self._written.get(self._key(path), [])
-        others = {name for files in versions for name in files} - own - _EDITABLE
+        others = {name for files in versions for name in files} - own - self._editable(path)
         is_half_replaced = len(versions) > 1 and path.is_dir()
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
+
+    def _editable(self, path: Path) -> set[str]:
+        """Return the files that a user may edit without protecting the whole output from replacement.
+
+        An edit of the Modelfile of an export with --with-prompt does protect it, on which scripts for 0.11.0 may rely.
+        """
+        has_prompt = self._sources.get(self._key(path), "").endswith(WITH_PROMPT)
+        return _EDITABLE - {MODELFILE} if has_prompt else _EDITABLE
 
     def _own_files(self, path: Path) -> set[str]:
         """Return the names of the files in the output at `path` that are unchanged since the run wrote them.

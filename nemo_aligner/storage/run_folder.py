@@ -34,6 +34,7 @@ from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.storage import legacy_run_folder as legacy
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
+from nemo_aligner.storage.outputs import WITH_PROMPT
 from nemo_aligner.storage.run_lock import LOCK
 from nemo_aligner.stored_files import read_record, write_atomically, write_record
 
@@ -94,7 +95,7 @@ class RunFolder(Claim):
 
     def __init__(self, folder: Path, output: Path | None, export_options: ExportOptions = PLAIN_EXPORT):
         self.export_options = options = export_options
-        self._form = " with all stop strings" * options.all_stop_strings + " with the prompt" * options.with_prompt
+        self._form = " with all stop strings" * options.all_stop_strings + WITH_PROMPT * options.with_prompt
         self._is_of_0_6 = False
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"

@@ -10,6 +10,7 @@ import pytest
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.setup import CustomLoggerWrapper
+from nemo_aligner.storage.outputs import WITH_PROMPT, Outputs
 from nemo_aligner.storage.run_folder import RunFolder, saved_settings
 
 RUN = Path("runs/a")
@@ -122,3 +123,20 @@ def test_a_logger_that_blames_the_value_for_a_full_disk_ends_no_run(log_lines):
 
     CustomLoggerWrapper([Logger()]).log_metrics({"loss": 1.0})
     assert log_lines == ["Logger.log_metrics: [Errno 28] No space left on device"]
+
+
+@pytest.mark.parametrize(("with_prompt", "place"), [(False, "out"), (True, "out-2")])
+def test_an_edited_modelfile_protects_only_an_export_with_the_prompt(tmp_path, with_prompt, place):
+    outputs, form = Outputs(tmp_path / "record.json"), WITH_PROMPT * with_prompt
+
+    def export(weights):
+        with outputs.staging(tmp_path / "out") as staged:
+            staged.mkdir()
+            for name in ("model.safetensors", "Modelfile"):
+                (staged / name).write_text(weights)
+            return outputs.publish(staged, tmp_path / "out", weights + form)
+
+    (export("old") / "Modelfile").write_text("Edited")
+    assert outputs.holds(tmp_path / "out", "old" + form) == (not with_prompt)
+    assert export("new") == tmp_path / place and (tmp_path / place / "model.safetensors").read_text() == "new"
+    assert (tmp_path / "out/Modelfile").read_text() == "Edited"
