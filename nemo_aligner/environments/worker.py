@@ -33,7 +33,7 @@ _BUGS = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 
 @dataclass(frozen=True)
 class Description:
-    """What is known about an environment before any episode: its tools, its reward methods and any warnings.
+    """Describes an environment before any episode: its tools, its reward methods and any warnings.
 
     Attributes:
         tools: the tools' schemas.

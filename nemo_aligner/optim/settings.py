@@ -9,7 +9,7 @@ from nemo_aligner.precision import O2, ROUNDING, is_bf16
 
 @dataclass(frozen=True)
 class OptimizerKind:
-    """What an optimizer requires, and how it stores its state.
+    """Describes an optimizer: its requirements, and how it stores its state.
 
     Attributes:
         is_distributed: its state is sharded over replicas, and can be offloaded. Each has a class in this folder.

@@ -76,7 +76,7 @@ class Data:
 
 @dataclass(frozen=True)
 class TrainRequest:
-    """What the user has given to `megatron-rs train`, before the automatic settings are chosen.
+    """Holds the user's inputs to `megatron-rs train`, before the automatic settings are chosen.
 
     Attributes:
         draft: the default config with the user's values.

@@ -1,6 +1,5 @@
 """Completes an export with the prompt in its chat template, the Modelfile and the model card."""
 
-import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +46,9 @@ def write_extras(
 
 def _tokenizer(path: Path, is_needed: bool) -> Any:
     """Load a tokenizer in NeMo's wrapper. If loading fails, raise ConfigError if `is_needed`, or else return None."""
-    with contextlib.suppress(*(() if is_needed else (ConfigError,))):
+    try:
         return load_tokenizer(path)
-    return None
+    except ConfigError:
+        if is_needed:
+            raise
+        return None
