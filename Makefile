@@ -158,7 +158,7 @@ slurm:
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/end_to_end/test_manual.py --slow-docs
 
-# configs/gpt_rs_actor.yaml, the tables of docs/settings.md, and docs/flags.md, after a change to a setting or flag.
+# configs/gpt_rs_actor.yaml, the tables of settings.md, and flags.md in docs/reference/, after a change to a setting or flag.
 settings: $(INSTALLED)
 	$(BIN)/python docs/settings_table.py
 	$(BIN)/python docs/flags_table.py

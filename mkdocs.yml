@@ -14,39 +14,57 @@ markdown_extensions:
 exclude_docs: "*.py"
 nav:
   - index.md
-  - first_run.md
-  - your_task.md
   - install.md
-  - Recipes:
-      - recipes/math.md
-      - recipes/reward_model.md
-      - recipes/code.md
-      - recipes/function_calling.md
-      - recipes/agent.md
-      - recipes/distillation.md
-      - recipes/nemo_aligner.md
-      - recipes/several_gpus.md
+  - Guides:
+      - guides/first_run.md
+      - guides/your_task.md
+      - guides/python.md
+      - guides/prompts.md
+      - guides/sft.md
+      - guides/distillation.md
+      - guides/reward_function.md
+      - guides/reasoning.md
+      - guides/reward_model.md
+      - guides/math.md
+      - guides/code.md
+      - guides/classification.md
+      - guides/function_calling.md
+      - guides/agent.md
+      - guides/export.md
+      - guides/vllm.md
+      - guides/llama_cpp.md
+      - guides/ollama.md
+      - guides/several_gpus.md
+      - guides/slurm.md
+      - guides/openai.md
+      - guides/nemo_aligner.md
   - Reference:
-      - training.md
-      - running.md
-      - rewards.md
-      - classification.md
-      - prompts.md
-      - tools.md
-      - datasets.md
-      - models.md
-      - trained_model.md
-      - many_gpus.md
-      - cluster.md
-      - python.md
-      - reference.md
-      - flags.md
-      - settings.md
-      - troubleshooting.md
+      - reference/training.md
+      - reference/evaluation.md
+      - reference/running.md
+      - reference/prompts.md
+      - reference/sft.md
+      - reference/labels.md
+      - reference/datasets.md
+      - reference/rewards.md
+      - reference/graders.md
+      - reference/reward_models.md
+      - reference/openai.md
+      - reference/tools.md
+      - reference/models.md
+      - reference/export.md
+      - reference/inference_prompt.md
+      - reference/servers.md
+      - reference/parallelism.md
+      - reference/cluster.md
+      - reference/flags.md
+      - reference/settings.md
+      - reference/python_api.md
+      - reference/compatibility.md
+      - reference/troubleshooting.md
   - Background:
       - how_it_works.md
       - coming_from.md
-      - coming_from_openai.md
       - benchmarks.md
       - hardware.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }

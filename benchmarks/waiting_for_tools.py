@@ -2,7 +2,7 @@
 
     python benchmarks/waiting_for_tools.py runs/shown
 
-The model has to call tools; that of the first command in docs/recipes/agent.md does.
+The model has to call tools; that of the first command in docs/guides/agent.md does.
 """
 
 import json

@@ -9,7 +9,7 @@ from typer.main import get_command
 
 from nemo_aligner.commands.main import app
 
-PAGE = Path(__file__).with_name("flags.md")
+PAGE = Path(__file__).parent / "reference/flags.md"
 _INTRODUCTION = """# Commands and flags
 
 This page is generated from `megatron-rs COMMAND --help`.

@@ -14,8 +14,8 @@ from pydantic.fields import FieldInfo
 
 from nemo_aligner.configuration.settings import RunSettings
 
-PAGE = Path(__file__).with_name("settings.md")
-CONFIGURATION = PAGE.parents[1] / "configs/gpt_rs_actor.yaml"
+PAGE = Path(__file__).parent / "reference/settings.md"
+CONFIGURATION = PAGE.parents[2] / "configs/gpt_rs_actor.yaml"
 WIDTH = 120
 # The page starts with what users change most. A section stands with the first of these that begins its name.
 SECTIONS = ("model.rs", "trainer.rs", "model.", "model", "trainer", "")

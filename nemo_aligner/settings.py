@@ -3,7 +3,7 @@
 A section is a dataclass in the `settings.py` of the folder that uses it: the one place where a setting has its name,
 type, default, limits and description. Pydantic checks values by the rules of JSON: 1 is not true, "1" no number.
 
-`make settings` writes `configs/gpt_rs_actor.yaml` and `docs/settings.md` from these types. The default is what holds
+`make settings` writes `configs/gpt_rs_actor.yaml` and the manual's tables from these types. The default is what holds
 for a configuration without the setting. Where that file says something else, the field's `examples` has it.
 """
 

@@ -1,4 +1,4 @@
-"""Writes synthetic openings of film reviews to this folder, for docs/recipes/reward_model.md."""
+"""Writes synthetic openings of film reviews to this folder, for docs/guides/reward_model.md."""
 
 import itertools
 import json

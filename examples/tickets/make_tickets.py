@@ -1,4 +1,4 @@
-"""Writes the made-up support tickets of docs/classification.md: tickets.csv with categories, and new.csv without."""
+"""Writes the made-up tickets of docs/guides/classification.md: tickets.csv with categories, and new.csv without."""
 
 import csv
 import random

@@ -59,7 +59,7 @@ def converted(request, tmp_path_factory):
 
 
 def test_the_documentation_lists_the_families():
-    text = (Path(__file__).parents[2] / "docs/models.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs/reference/models.md").read_text(encoding="utf-8")
     rows = [f"| `{family.model_type}` | {family.models} |\n" for family in FAMILIES.values()]
     assert "| --- | --- |\n" + "".join(rows) + "\n" in text
 

@@ -204,7 +204,7 @@ def test_cells_of_tables_are_the_text_that_was_written(write, text):
 
 
 def test_values_of_a_table_as_rewards_get_them(tmp_path):
-    """As docs/prompts.md says."""
+    """As docs/reference/prompts.md says."""
     values = {
         "number": 7,
         "share": 2.5,

@@ -1,4 +1,4 @@
-"""The scripts of docs/cluster.md on two hosts, with a real SLURM and torchrun. The ranks are CPU processes."""
+"""The scripts of examples/cluster on two hosts, with a real SLURM and torchrun. The ranks are CPU processes."""
 
 import re
 import subprocess

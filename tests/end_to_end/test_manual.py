@@ -31,8 +31,9 @@ TINY_LINES = 6
 
 def script_of(page: Path) -> str:
     """All that a reader of the page would type; Python that follows on Python goes into the same session."""
-    script, end = "", "END OF PYTHON\n"
-    for block in BLOCK.finditer(page.read_text(encoding="utf-8")):
+    text, end = page.read_text(encoding="utf-8"), "END OF PYTHON\n"
+    script = "".join(script_of(page.with_name(name)) for name in re.findall(r"<!-- after: (\S+) -->", text))
+    for block in BLOCK.finditer(text):
         if (block["mark"] or "").startswith("not run:"):
             continue
         code = block["code"]
@@ -62,8 +63,14 @@ def lay_out_clone(folder: Path, is_tiny: bool) -> None:
             dataset.write_bytes(b"".join(dataset.read_bytes().splitlines(keepends=True)[:TINY_LINES]))
 
 
+def name_of(page: Path) -> str:
+    return str(page.relative_to(REPOSITORY).with_suffix("")).removeprefix("docs/")
+
+
 PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path)] + [REPOSITORY / "README.md"]
-IN_CI = [page for page in PAGES if page.parent.name != "recipes" or page.stem == "nemo_aligner"]
+# These guides need a server, or train as a page in CI does. Your own task runs in CI before the export.
+EXHAUSTIVE = "agent code distillation function_calling llama_cpp math ollama reward_model several_gpus vllm your_task"
+IN_CI = [page for page in PAGES if page.parent.name != "guides" or page.stem not in EXHAUSTIVE.split()]
 
 
 @pytest.fixture(scope="module")
@@ -72,22 +79,26 @@ def stand_ins(smollm2, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", exhaustive_except(PAGES, *IN_CI), ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", exhaustive_except(PAGES, *IN_CI), ids=name_of)
 def test_the_commands_of_a_page_run(page, smollm2, tmp_path, request):
     is_tiny = not request.config.option.slow_docs
-    script = script_of(page).replace("8000", str(free_port()))
+    port = str(free_port())
+    script = re.sub("8000|11434", port, script_of(page))
+    if "micromamba" in script and not shutil.which("micromamba"):
+        pytest.skip("needs micromamba")
     lay_out_clone(tmp_path, is_tiny)
     has_stand_ins = is_tiny and "make quickstart" not in script
     for folder in request.getfixturevalue("stand_ins") if has_stand_ins else [REPOSITORY / "models"]:
         (tmp_path / folder.name).symlink_to(folder)
     programs = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     variables = {"PATH": programs, "PYTHONWARNINGS": "ignore"}
+    variables |= {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_MODELS": str(tmp_path / "blobs"), "OLLAMA_NO_CLOUD": "1"}
     stop_servers = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
     if is_tiny:
         run_with_forks(stop_servers + tiny(script), tmp_path, {**environment(), **variables})
     else:
         subprocess.run(["bash", "-ec", stop_servers + script], cwd=tmp_path, env=os.environ | variables, check=True)
     runs = [folder.parent for folder in tmp_path.glob("runs/*/checkpoints")]
-    assert runs or page.parent.name != "recipes"
+    assert runs or "--run " not in script
     assert [run for run in runs if not list(run.glob("checkpoints/*.nemo"))] == []
     shutil.rmtree(tmp_path / "runs", ignore_errors=True)  # a run takes 2 GB

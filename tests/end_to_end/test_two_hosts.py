@@ -92,5 +92,6 @@ def test_hosts_that_cannot_connect_all_end(on_two_hosts, tmp_path):
 
 def test_the_guide_shows_the_scripts_that_are_tested():
     repository = Path(__file__).parents[2]
-    guide = (repository / "docs/cluster.md").read_text(encoding="utf-8")
+    pages = repository / "docs/guides/slurm.md", repository / "docs/reference/cluster.md"
+    guide = "".join(page.read_text(encoding="utf-8") for page in pages)
     assert [path.name for path in (repository / "examples/cluster").iterdir() if path.read_text() not in guide] == []

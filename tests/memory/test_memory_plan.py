@@ -38,7 +38,7 @@ def test_every_family_is_listed_with_its_published_size(machine):
 
 
 def test_the_models_that_the_manual_names_fit_one_gpu(machine, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/many_gpus.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/parallelism.md").read_text(encoding="utf-8")
     rows = re.findall(r"\| (\d+) GB \| (\d+) GB \| \S+ \((\S+)\) \| \S+ \((\S+)\) \|", page)
     assert len(rows) == 3
     for size, host, fully_trained, adapted in rows:

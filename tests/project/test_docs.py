@@ -20,13 +20,34 @@ def test_the_first_run_shows_the_command_of_the_quickstart():
         "VENV=.venv",  # make would inherit another one from `make test-all`
     )
     command = subprocess.run(make, cwd=REPOSITORY, capture_output=True, text=True, check=True).stdout
-    assert command.removeprefix(".venv/bin/") in (REPOSITORY / "docs/first_run.md").read_text(encoding="utf-8")
+    assert command.removeprefix(".venv/bin/") in (REPOSITORY / "docs/guides/first_run.md").read_text(encoding="utf-8")
 
 
 def test_the_pages_fit_together(tmp_path):
     """A link to nowhere, or a page that is not in the menu, is an error."""
     command = "mkdocs", "build", "--strict", "--quiet", "--site-dir", tmp_path
     subprocess.run([sys.executable, "-m", *command], cwd=REPOSITORY, check=True)
+
+
+def test_a_guide_has_at_most_600_words():
+    words = {page.name: len(page.read_text(encoding="utf-8").split()) for page in REPOSITORY.glob("docs/guides/*.md")}
+    assert words and {name: count for name, count in words.items() if count > 600} == {}
+
+
+def test_links_from_outside_the_manual_lead_to_a_heading():
+    """mkdocs checks only the links within docs/."""
+    broken = []
+    for page in [*REPOSITORY.glob("*.md"), *REPOSITORY.glob("benchmarks/*.md"), *REPOSITORY.glob("examples/**/*.md")]:
+        for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text(encoding="utf-8")):
+            target = page.parent / path if path else page
+            if not target.exists() or (anchor and anchor not in anchors_of(target)):
+                broken.append(f"{page.name}: {path}#{anchor}")
+    assert broken == []
+
+
+def anchors_of(page):
+    headings = re.findall(r"^#+ (.*)", page.read_text(encoding="utf-8"), re.MULTILINE)
+    return [re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings]
 
 
 def test_the_list_of_settings_is_todays():
@@ -45,7 +66,7 @@ def test_the_list_of_flags_is_up_to_date():
 def test_the_messages_are_those_of_the_library():
     source = "".join(path.read_text() for path in (REPOSITORY / "nemo_aligner").rglob("*.py"))
     source = re.sub(r'"\n\s*f?"', "", source)  # literals that continue in the next line
-    messages = re.findall(r"\*\*`(.+)`\*\*", (REPOSITORY / "docs/troubleshooting.md").read_text())
+    messages = re.findall(r"\*\*`(.+)`\*\*", (REPOSITORY / "docs/reference/troubleshooting.md").read_text())
     assert len(messages) > 10
     missing = [part for message in messages for part in message.split("…") if part not in source]
     assert missing == []

@@ -75,7 +75,7 @@ def _imports() -> Iterator[tuple[str, str]]:
 
 def _of_reference() -> Iterator[tuple[str, str]]:
     """The functions, classes and methods that the API reference names outside its code blocks."""
-    text = (REPOSITORY / "docs/reference.md").read_text()
+    text = (REPOSITORY / "docs/reference/python_api.md").read_text()
     for path in re.findall(r"`(?:nemo_aligner\.)?((?:\w+\.)+\w+)[`(]", text):
         for package in ("nemo_aligner", "nemo_aligner.models.nlp.gpt"):
             module, _, name = f"{package}.{path}".rpartition(".")

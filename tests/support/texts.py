@@ -12,4 +12,4 @@ TEXTS = [
     "emoji 👩‍👩‍👧 🎉🎉 \u200b zero\u00a0width \t tabs   spaces    ",
     "<think>17 * 23 = 391</think> <|im_start|>user\nhi<|im_end|> <s> </s>",
 ]
-CORPUS = (Path(__file__).parents[2] / "docs/rewards.md").read_text(encoding="utf-8").splitlines()
+CORPUS = (Path(__file__).parents[2] / "DEVELOPING.md").read_text(encoding="utf-8").splitlines()

@@ -2,7 +2,7 @@
 
     python examples/nlp/gpt/serve_python_reward.py reward.target=rewards.py:exact_match tokenizer=policy.nemo
 
-docs/rewards.md describes the arguments that the function receives. The server needs neither a GPU
+docs/reference/rewards.md describes the arguments that the function receives. The server needs neither a GPU
 nor a model. The trainer finds the server through `remote_rm.reward_model`. If the trainer runs on another machine, set
 inference.address=0.0.0.0 here.
 """

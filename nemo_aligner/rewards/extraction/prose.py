@@ -1,4 +1,4 @@
-"""Finds the conclusion of a response and rejects hedges. `docs/rewards.md` states the rule."""
+"""Finds the conclusion of a response and rejects hedges. `docs/reference/graders.md` states the rule."""
 
 import re
 from collections.abc import Callable

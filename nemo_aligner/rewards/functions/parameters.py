@@ -1,4 +1,4 @@
-"""Reads from the parameters of a user's reward function what it must be given; docs/rewards.md has the rules.
+"""Reads from the parameters of a user's reward function what it must be given; see docs/reference/rewards.md.
 
 A column is a list with one entry per rollout. The trainer makes the rollout columns, `prompts`, `responses` and others;
 every other name is a key of the prompts' records.

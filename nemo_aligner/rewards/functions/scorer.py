@@ -1,4 +1,4 @@
-"""The `Scorer` for a user's Python function. docs/rewards.md describes the function's parameters and return values.
+"""The `Scorer` for a user's Python function. docs/reference/rewards.md describes its parameters and return values.
 
 It runs in worker processes if a config names it, and in a thread of the trainer if a program passes the object.
 """

@@ -1,4 +1,4 @@
-"""The rule of docs/rewards.md, and the comparison of values. The cases are model-labelled."""
+"""The rule of docs/reference/graders.md, and the comparison of values. The cases are model-labelled."""
 
 import pytest
 
