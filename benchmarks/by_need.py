@@ -23,8 +23,8 @@ import torch
 
 from benchmarks.gpt_1b import SIZES
 from benchmarks.long_rollouts import LLAMA, NO_STOP_STRINGS, TINY
+from benchmarks.random_actor import random_actor
 from benchmarks.report import hardware
-from benchmarks.rollouts import random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.need import Judgement, Need

@@ -21,8 +21,8 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401
 import torch
 from transformers import CONFIG_MAPPING
 
+from benchmarks.random_actor import random_actor
 from benchmarks.report import hardware
-from benchmarks.rollouts import random_actor
 from nemo_aligner import device
 from nemo_aligner.compat import cpu
 from nemo_aligner.convert.config_values import flat_values

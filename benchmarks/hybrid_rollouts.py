@@ -20,8 +20,8 @@ from transformers import AutoModelForCausalLM, Qwen3_5TextConfig
 
 from benchmarks.families import IN_FLOAT32, seconds
 from benchmarks.long_rollouts import run
+from benchmarks.random_actor import copy_bandwidth, random_actor
 from benchmarks.report import hardware
-from benchmarks.rollouts import copy_bandwidth, random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import FAMILIES

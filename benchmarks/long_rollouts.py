@@ -29,8 +29,8 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401
 # isort: split
 import torch
 
+from benchmarks.random_actor import copy_bandwidth, random_actor
 from benchmarks.report import hardware
-from benchmarks.rollouts import copy_bandwidth, random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine

@@ -19,8 +19,8 @@ import torch
 
 from benchmarks.families import NUM_ROWS, NUM_TURNS, seconds, train
 from benchmarks.long_rollouts import LLAMA, LLAMA_8B, TINY
+from benchmarks.random_actor import random_actor
 from benchmarks.report import hardware
-from benchmarks.rollouts import random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.run.setup import init_peft
 

@@ -22,8 +22,8 @@ from transformers import AutoModelForCausalLM, Gemma4TextConfig, Lfm2Config, Pre
 
 from benchmarks.families import IN_FLOAT32
 from benchmarks.long_rollouts import run
+from benchmarks.random_actor import random_actor
 from benchmarks.report import hardware
-from benchmarks.rollouts import random_actor
 from nemo_aligner.compat import cpu
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import FAMILIES

@@ -18,7 +18,6 @@ from nemo.core.connectors.save_restore_connector import SaveRestoreConnector
 from nemo.utils import AppState, exp_manager
 from torch.distributed.checkpoint.api import CheckpointException
 
-from benchmarks.checkpoint import Checkpoints, build
 from nemo_aligner.checkpoint import background_save, resuming, saving
 from nemo_aligner.checkpoint.background_save import PARTIAL, BackgroundSave, HostMemory, is_complete
 from nemo_aligner.checkpoint.in_flight import advance_save, saving_in_background
@@ -29,6 +28,7 @@ from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.run.policy import load_policy
+from tests.support.checkpoints import Checkpoints, build
 from tests.support.saving import OVERRIDES
 
 

@@ -21,7 +21,7 @@ ERRORS = {
 
 def save_beside_others(rank: int, nemo_path: str, folder: str) -> dict:
     """What this rank sees when the other is slow, and when one of them cannot write."""
-    from benchmarks.checkpoint import Checkpoints, build
+    from tests.support.checkpoints import Checkpoints, build
     from tests.support.saving import OVERRIDES
 
     settings = [*OVERRIDES, "trainer.devices=2", "model.tensor_model_parallel_size=2"]  # so that both write tensors
