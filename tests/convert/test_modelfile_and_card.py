@@ -53,7 +53,14 @@ def test_a_model_without_a_chat_template_gets_the_prompt_as_it_is(tmp_path):
 
 def test_a_family_that_ollama_renders_itself_cannot_add_a_prompt(tmp_path, log_lines):
     assert modelfile(tmp_path, SharedPrompt("Rules"), model_type="gemma4") is None and len(log_lines) == 1
-    assert "TEMPLATE" not in modelfile(tmp_path, model_type="gemma4")
+    assert "TEMPLATE" not in modelfile(tmp_path, model_type="gemma4") and len(log_lines) == 1
+
+
+def test_a_family_that_ollama_renders_itself_warns_of_template_variables(tmp_path, log_lines):
+    assert "TEMPLATE" not in modelfile(
+        tmp_path, SharedPrompt(variables={"enable_thinking": False}), model_type="gemma4"
+    )
+    assert "cannot set enable_thinking" in log_lines[-1]
 
 
 @pytest.mark.parametrize(

@@ -110,6 +110,8 @@ def _template_lines(model_type: str, prompt: SharedPrompt, tokenizer: Any) -> li
     if model_type.startswith(_OWN_RENDERER):
         if replace(prompt, variables={}).parts():
             raise ConfigError("Ollama ignores the template of a Modelfile for this model family")
+        if names := ", ".join(prompt.variables):
+            log.warning(f"Ollama renders this model family itself, so the Modelfile cannot set {names} as in training")
         return []
     template = go_template(prompt, tokenizer)
     chat, variables = prompt.added_to([QUESTION], {})

@@ -68,13 +68,25 @@ def in_open_block(question: str, response: str) -> str | None:
 
 
 def with_asserts(tests: str) -> str:
-    """Return the tests with `assert` put before every statement that is only a comparison, such as `f(2) == 4`."""
+    """Return the tests with `assert` put before every statement that is only a comparison, such as `f(2) == 4`.
+
+    A comparison that may only be meant to raise an exception, within `try` or `with raises(...)`, stays as it is.
+    """
     lines = tests.encode(errors="replace").splitlines(keepends=True)  # ast counts bytes
-    nodes = (node for each in statements(tests) for node in ast.walk(each))
-    places = [(x.lineno - 1, x.col_offset) for x in nodes if isinstance(x, ast.Expr) and _is_comparison(x.value)]
+    nodes = [node for each in statements(tests) for node in ast.walk(each)]
+    probes = {inner for node in nodes for each in _expected_to_raise(node) for inner in ast.walk(each)}
+    checks = (node for node in nodes if isinstance(node, ast.Expr) and node not in probes)
+    places = [(check.lineno - 1, check.col_offset) for check in checks if _is_comparison(check.value)]
     for row, column in sorted(places, reverse=True):
         lines[row] = lines[row][:column] + b"assert " + lines[row][column:]
     return b"".join(lines).decode() if places else tests
+
+
+def _expected_to_raise(node: ast.AST) -> list[ast.stmt]:
+    """Return the body of a `try` with an `except`, or of a `with` such as `pytest.raises`; otherwise an empty list."""
+    if isinstance(node, ast.With) and any("raises" in ast.unparse(item).lower() for item in node.items):
+        return node.body
+    return node.body if isinstance(node, ast.Try) and node.handlers else []
 
 
 def _is_comparison(node: ast.expr) -> bool:

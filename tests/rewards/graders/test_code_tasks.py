@@ -3,8 +3,10 @@
 import asyncio
 
 import psutil
+import pytest
 
 from nemo_aligner.data.nlp.prompt_records import with_prompt
+from nemo_aligner.rewards.extraction.code_tasks import with_asserts
 from nemo_aligner.rewards.graders.python_tests import PassesTests
 
 STUB = 'import math\n\ndef twice(x):\n    return 2 * x\n\ndef half(x):\n    """Round down."""\n'
@@ -67,6 +69,19 @@ def test_code_in_tags():
     ):
         responses = (wrapper.replace("@", f"def double(x): return {value}") for value in ("2 * x", "x"))
         assert rewards(record, *responses) == [1, 0], wrapper
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        "try:\n    f(1) < 3\nexcept Exception:\n    pass\nelse:\n    assert False",
+        "with pytest.raises(Exception):\n    f(1) < 3",
+        "with self.assertRaises(Exception):\n    if True:\n        f(1) < 3",
+    ],
+)
+def test_a_comparison_that_should_raise_is_not_asserted(tests):
+    """An AssertionError would count as the exception that the test expects."""
+    assert with_asserts(f"{tests}\nf(2) == 4") == f"{tests}\nassert f(2) == 4"
 
 
 def test_comparisons_are_asserted():
