@@ -155,7 +155,9 @@ class _OldPlaces(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         new_place = MOVED[module.__name__.removeprefix(f"{_PACKAGE}.")]
-        module.__getattr__ = partial(getattr, importlib.import_module(f"{_PACKAGE}.{new_place}"))
+        moved = importlib.import_module(f"{_PACKAGE}.{new_place}")
+        module.__getattr__ = partial(getattr, moved)
+        module.__all__ = getattr(moved, "__all__", [name for name in vars(moved) if not name.startswith("_")])
 
 
 def keep_old_places() -> None:

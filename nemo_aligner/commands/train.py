@@ -70,7 +70,10 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         if folder.output is not None and not folder.export_options.with_prompt:
             warn_of_removal(folder.output)
         for name in folder.changed_inputs(inputs):
-            log.warning(f"{name} has changed; the steps so far were trained with its old content")
+            log.warning(
+                f"{name} has changed; the steps so far were trained with its old content, so validation scores before "
+                "and after this step may not be comparable"
+            )
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best):
         trained = load_checkpoint_model_config(str(folder.archive))

@@ -33,6 +33,7 @@ from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
+from nemo_aligner.rewards.names import short_name
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import show
@@ -78,10 +79,7 @@ def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[
         for path in (*request.data.trained, *request.data.validation)
     }
     functions = {each.target: user_code.function(each).signature for each in sources if each.target}
-    own = {
-        target: each for target, each in functions.items() if each.traits.is_openai_grader or not each.traits.is_grader
-    }
-    inputs |= {f"the code of {target}": each.code_digest for target, each in own.items()}
+    inputs |= {f"the code of {short_name(target)}": each.code_digest for target, each in functions.items()}
     tools = user_code.tools(scoring)
     return inputs | ({} if tools is None else {"the code of the tools": tools.description})
 

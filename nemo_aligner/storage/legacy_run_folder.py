@@ -1,4 +1,4 @@
-"""Supports the folders of runs that `megatron-rs train` began before 0.6.0, which have no folder of state files."""
+"""Supports the folders of runs from earlier versions. Those from before 0.6.0 have no folder of state files."""
 
 from pathlib import Path
 
@@ -7,6 +7,11 @@ from nemo_aligner.stored_files import read_record
 
 RELEASED_SETTINGS = "released_settings.yaml"  # such a run's YAML, kept when a later version replaces it
 _COMMENTS = ("# These values were chosen automatically", "# To set one yourself")
+# Runs from before 0.12.0 did not record the version of a built-in grader. These graders gave other verdicts then.
+UNRECORDED_INPUTS = {
+    f"the code of {grader}": "before 0.12.0"
+    for grader in ("math", "exact_match", "label", "multiple_choice", "majority_vote", "python_tests")
+}
 
 
 def lacks_own_state(settings: Path) -> bool:

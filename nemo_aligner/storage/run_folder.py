@@ -151,9 +151,10 @@ class RunFolder(Claim):
     def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
         """Return the names of the `inputs` that had other values when the run's newest weights were trained.
 
-        `inputs` identify the run's code and data. A name without a recorded value counts as unchanged.
+        `inputs` identify the run's code and data. A name without a recorded value counts as unchanged, unless it is a
+        built-in grader whose verdicts 0.12.0 corrected.
         """
-        earlier = read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
+        earlier = legacy.UNRECORDED_INPUTS | read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
         return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
 
     def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:

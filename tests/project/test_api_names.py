@@ -112,3 +112,7 @@ def test_a_moved_module_answers_at_its_old_path(old):
     new = importlib.import_module(f"nemo_aligner.{MOVED[old]}")
     name = next(name for name in vars(new) if not name.startswith("_"))
     assert getattr(importlib.import_module(f"nemo_aligner.{old}"), name) is getattr(new, name)
+    at_old, at_new = {}, {}
+    exec(f"from nemo_aligner.{old} import *", at_old)
+    exec(f"from {new.__name__} import *", at_new)
+    assert at_old.keys() == at_new.keys()
