@@ -5,6 +5,7 @@
 srun --kill-on-bad-exit=1 megatron-rs train "$@"
 code=$?
 if [ $code = 138 ]; then  # stopped by SIGUSR1, with steps left
+    echo "requeueing the job, which resumes by itself"
     scontrol requeue "$SLURM_JOB_ID"
 fi
 exit $code

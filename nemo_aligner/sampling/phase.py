@@ -108,9 +108,14 @@ class RolloutPhase:
         of_retries = [each for each in stored if each.number >= budget.limit]
         with store.guarding(lambda: [*of_retries, *queue.needed()]), explaining_out_of_memory("sampling"):
             first = [each for each in stored if each.number < budget.limit]
-            self._sample(batches, first, queue, store, prefetch, budget.retry)
-            if budget.retry is not None:
-                self._retry(budget.retry, batches, of_retries, queue, store, prefetch)
+            try:
+                self._sample(batches, first, queue, store, prefetch, budget.retry)
+                if budget.retry is not None:
+                    self._retry(budget.retry, batches, of_retries, queue, store, prefetch)
+            except StopRequested:
+                for rollout, _ in queue.lost:  # the signal may have ended the reward's process, too
+                    rollout.reward = None
+                raise
         queue.request_deferred()
         self.pending, self._unfinished = queue.pending, queue if defers else None
         return _with_logprobs(queue.rollouts())

@@ -73,6 +73,10 @@ def serve(service: Service, connection: Connection, lifeline: int, is_fork: bool
     try:
         if os.getpgrp() != os.getpid():
             os.setpgid(0, 0)
+        if not is_fork:
+            # SLURM sends its warning of a time limit to every process of a job. Child processes inherit this setting.
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+            signal.signal(signal.SIGUSR2, signal.SIG_IGN)
         # The pool detects a crash by end of file, so processes that user code forks must not keep the connection open.
         os.register_at_fork(after_in_child=connection.close)
         if service.close_timeout_s or service.has_user_files:

@@ -245,6 +245,33 @@ def test_signals_are_answered_in_the_middle_of_a_microbatch(tmp_path, signum, co
     assert len(saved_rollouts(tmp_path, "train", 0)) == 2 and len(trainer.model.requests) == 1
 
 
+SIGNALLED_REWARD = """import os, time
+
+def reward(responses):
+    if not os.path.exists(__file__ + ".sent"):
+        open(__file__ + ".sent", "w").close()
+        time.sleep(0.5)
+        os.kill({trainer}, {signum})
+        os.kill(os.getpid(), {signum})
+    return [1.0] * len(responses)
+"""
+
+
+@pytest.mark.parametrize("signum, first_reward", [(signal.SIGTERM, None), (signal.SIGUSR1, 1.0)])
+def test_a_signal_to_all_processes_of_a_job_leaves_no_response_unscored(tmp_path, monkeypatch, signum, first_reward):
+    """SLURM signals the reward's process too. The trainer is waiting for that reward when the signal arrives."""
+    monkeypatch.setattr("nemo_aligner.sampling.scoring_queue.WAIT_S", 60.0)
+    file = tmp_path / "signalled.py"
+    file.write_text(SIGNALLED_REWARD.format(trainer=os.getpid(), signum=int(signum)))
+    with contextlib.closing(PythonRewardModel(start_reward_function(f"{file}:reward"), Tokenizer())) as rm:
+        settings = {"rm": rm, "rollout_dir": tmp_path, "max_steps": 1, "g": 2, "k": 1, "n": 1, "mbs": 1}
+        with pytest.raises(StopRequested):
+            make_trainer(**settings).fit()
+        assert saved_rollouts(tmp_path)[0]["reward"] == first_reward
+        make_trainer(**settings).fit()
+    assert [line["reward"] for line in logged_rollouts(tmp_path)] == [1.0, 1.0]
+
+
 def test_ctrl_c_while_training_ends_the_run_behind_that_step(tmp_path, monkeypatch):
     messages = []
     monkeypatch.setattr("nemo_aligner.algorithms.recovery.note", messages.append)
