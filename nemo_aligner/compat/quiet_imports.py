@@ -14,7 +14,7 @@ for category in (DeprecationWarning, FutureWarning):
     warnings.filterwarnings("ignore", category=category, module=r"(torch|megatron|nemo|pytorch_lightning|hydra)\.")
 warnings.filterwarnings("ignore", category=UserWarning, module=r"(megatron|hydra)\.")
 warnings.filterwarnings("ignore", message="IProgress not found")  # tqdm's, in a notebook without ipywidgets
-for client in ("httpx", "httpx2"):  # they log each request to the hub at INFO, which Hydra prints
-    logging.getLogger(client).setLevel(logging.WARNING)
+for library in ("httpx", "httpx2", "tensorboard"):  # they log each request or file at INFO, which Hydra prints
+    logging.getLogger(library).setLevel(logging.WARNING)
 with warnings.catch_warnings(record=True):  # torch warns of this name, used by megatron-core, despite filters
     import torch.distributed._sharded_tensor  # noqa: F401
