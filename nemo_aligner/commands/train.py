@@ -71,8 +71,8 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
             warn_of_removal(folder.output)
         for name in folder.changed_inputs(inputs):
             log.warning(
-                f"{name} has changed; the steps so far were trained with its old content, so validation scores before "
-                "and after this step may not be comparable"
+                f"{name} has changed, by an edit or an upgrade; the steps so far used its old version, so earlier "
+                "validation scores may not be comparable with new ones"
             )
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best):

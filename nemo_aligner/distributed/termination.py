@@ -56,6 +56,8 @@ class WarnedLate(Warned):
 
 _REQUESTS = {kind.signum: kind for kind in (StopRequested, Interrupted, Warned, WarnedLate)}
 WARNINGS = (Warned.signum, WarnedLate.signum)
+# Set from the arrival of a signal in this process until `watching` ends. Other ranks may not know of it yet.
+stop_signal = threading.Event()
 
 
 class TerminationWatch:
@@ -87,6 +89,7 @@ class TerminationWatch:
         finally:
             for signum in self._heeded:
                 signal.signal(signum, before[signum])
+            stop_signal.clear()
 
     def _answer(self, signums: Sequence[int], handler) -> None:
         for signum in signums:
@@ -96,6 +99,7 @@ class TerminationWatch:
     def _remember(self, signum: int, frame) -> None:
         self._signum, is_warning = signum, signum in WARNINGS
         self._answer(WARNINGS if is_warning else self._heeded, signal.SIG_IGN)
+        stop_signal.set()
         if torch.distributed.get_rank() == 0:
             more = "" if is_warning else "; a second one ends the run at once"
             show_from_signal_handler(f"{_REQUESTS[signum].sender}: saving first{more}")

@@ -106,16 +106,11 @@ class RolloutPhase:
         queue = ScoringQueue(scorer, budget, batches, pad_id, step, store.add_rewards, self._scores_each_once, defers)
         stored = store.load(list(queue.groups), budget.limit_with_retry)
         of_retries = [each for each in stored if each.number >= budget.limit]
-        with store.guarding(lambda: [*of_retries, *queue.needed()]), explaining_out_of_memory("sampling"):
+        with store.guarding(lambda: [*of_retries, *queue.to_save()]), explaining_out_of_memory("sampling"):
             first = [each for each in stored if each.number < budget.limit]
-            try:
-                self._sample(batches, first, queue, store, prefetch, budget.retry)
-                if budget.retry is not None:
-                    self._retry(budget.retry, batches, of_retries, queue, store, prefetch)
-            except StopRequested:
-                for rollout, _ in queue.lost:  # the signal may have ended the reward's process, too
-                    rollout.reward = None
-                raise
+            self._sample(batches, first, queue, store, prefetch, budget.retry)
+            if budget.retry is not None:
+                self._retry(budget.retry, batches, of_retries, queue, store, prefetch)
         queue.request_deferred()
         self.pending, self._unfinished = queue.pending, queue if defers else None
         return _with_logprobs(queue.rollouts())
@@ -216,7 +211,7 @@ class RolloutPhase:
                 prefetch(True)
                 has_prefetched = True
             if ended := stream.step():
-                store.add_responses(ended)
+                store.add_responses(queue.unaffected_by_stop(ended))
                 with self.timer("score"):
                     queue.add(ended)
                 if time.monotonic() - said_at > _PROGRESS_S:
@@ -237,7 +232,7 @@ class RolloutPhase:
                     stream.judge({prompt: each for prompt, each in judgements.items() if prompt in needs})
                 except RewardError:
                     for ended in stream.drain():
-                        store.add_responses(ended)
+                        store.add_responses(queue.unaffected_by_stop(ended))
                         self.sync(False)
                     raise
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 
 from nemo_aligner.distributed.agreement import share_from_source
+from nemo_aligner.distributed.termination import stop_signal
 from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.need import Judgement
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture, assign, submit
@@ -70,6 +71,9 @@ class ScoringQueue:
         self._defers_unfit = defers_unfit
         self._deferred: set[Rollout] = set()
         self._unrequested: list[Rollout] = []  # of the deferred ones
+        # A scheduler may signal all processes of a job, also those of rewards and environments. What these return after
+        # a stop signal can be wrong without any error, so it is not saved.
+        self._after_stop: set[Rollout] = set()
 
     def add(self, ended: Collection[Rollout]) -> None:
         """Take rollouts that have ended. Those of an earlier start may have their rewards already."""
@@ -107,6 +111,18 @@ class ScoringQueue:
     def needed(self) -> list[Rollout]:
         """Those of the `rollouts` that are not known to be surplus."""
         return list(filter(self._is_needed, self.rollouts()))
+
+    def unaffected_by_stop(self, ended: list[Rollout]) -> list[Rollout]:
+        """Return those of the rollouts that have just ended which may be saved: no episode after a stop signal."""
+        if stop_signal.is_set():
+            self._after_stop.update(each for each in ended if each.episode is not None)
+        return [each for each in ended if each not in self._after_stop]
+
+    def to_save(self) -> list[Rollout]:
+        """Return the `needed` rollouts, without the episodes and the rewards that arrived after a stop signal."""
+        for rollout in self._after_stop:
+            rollout.reward = None
+        return [each for each in self.needed() if each.episode is None or each not in self._after_stop]
 
     @property
     def is_eager(self) -> bool:
@@ -160,7 +176,10 @@ class ScoringQueue:
         for rollouts, future in map(self._requests.__getitem__, answered):
             scores = future.scores()
             assign(scores, rollouts)
-            self._on_scored([rollout for row, rollout in enumerate(rollouts) if row not in scores.lost])
+            if stop_signal.is_set():
+                self._after_stop.update(rollouts)
+            else:
+                self._on_scored([rollout for row, rollout in enumerate(rollouts) if row not in scores.lost])
             self.lost += [(rollouts[row], reason) for row, reason in scores.lost.items()]
             decided += [rollout for rollout in rollouts if rollout not in self._deferred]
         self._requests = [request for index, request in enumerate(self._requests) if index not in answered]

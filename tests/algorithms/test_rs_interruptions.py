@@ -253,12 +253,13 @@ def reward(responses):
         time.sleep(0.5)
         os.kill({trainer}, {signum})
         os.kill(os.getpid(), {signum})
+        open(__file__ + ".survived", "w").close()
     return [1.0] * len(responses)
 """
 
 
-@pytest.mark.parametrize("signum, first_reward", [(signal.SIGTERM, None), (signal.SIGUSR1, 1.0)])
-def test_a_signal_to_all_processes_of_a_job_leaves_no_response_unscored(tmp_path, monkeypatch, signum, first_reward):
+@pytest.mark.parametrize("signum, survives", [(signal.SIGTERM, False), (signal.SIGUSR1, True)])
+def test_a_signal_to_all_processes_of_a_job_leaves_no_response_unscored(tmp_path, monkeypatch, signum, survives):
     """SLURM signals the reward's process too. The trainer is waiting for that reward when the signal arrives."""
     monkeypatch.setattr("nemo_aligner.sampling.scoring_queue.WAIT_S", 60.0)
     file = tmp_path / "signalled.py"
@@ -267,7 +268,8 @@ def test_a_signal_to_all_processes_of_a_job_leaves_no_response_unscored(tmp_path
         settings = {"rm": rm, "rollout_dir": tmp_path, "max_steps": 1, "g": 2, "k": 1, "n": 1, "mbs": 1}
         with pytest.raises(StopRequested):
             make_trainer(**settings).fit()
-        assert saved_rollouts(tmp_path)[0]["reward"] == first_reward
+        assert saved_rollouts(tmp_path)[0]["reward"] is None
+        assert (tmp_path / "signalled.py.survived").exists() == survives
         make_trainer(**settings).fit()
     assert [line["reward"] for line in logged_rollouts(tmp_path)] == [1.0, 1.0]
 
