@@ -1,14 +1,11 @@
 """A scheduler's stop signal reaches all processes of a job. What it spoils is repeated after the resume."""
 
-import os
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.commands import in_a_process
+from tests.support.commands import in_a_process, start_command
 from tests.support.files import read, write
-from tests.support.launch import REPOSITORY, ForkedScript
 
 CODE = """
 import os, signal
@@ -52,8 +49,7 @@ def test_results_that_follow_the_signal_are_not_saved(tiny_hf, tmp_path, monkeyp
     flags, results = COMMANDS[command]
     flags += f" --prompts chats.jsonl --chat-template chat.jinja -n 2 --max-length 4 {reward}"
     arguments = [command, str(tiny_hf), *flags.split()]
-    variables = {"NVIDIA_PYTORCH_VERSION": "", **os.environ, "PYTHONPATH": str(REPOSITORY)}
-    job = ForkedScript([sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments], tmp_path, variables)
+    job = start_command(*arguments)
     Path("job").write_text(str(job.pid))
     printed = "".join(job.communicate())
     assert job.returncode == 143 and "SIGTERM: saving first" in printed, printed

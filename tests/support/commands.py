@@ -29,12 +29,17 @@ def length(responses):
 """
 
 
-def in_a_process(*arguments) -> str:
-    """Run a command in the working directory; returns what it printed."""
+def start_command(*arguments) -> ForkedScript:
+    """Start a command in the working directory, and return its process without waiting."""
     command = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
     # The fork has imported NeMo, and so does not set the first variable again; this process may not have imported it.
     variables = {"NVIDIA_PYTORCH_VERSION": "", **os.environ, "PYTHONPATH": str(REPOSITORY)}
-    process = ForkedScript(command, Path.cwd(), variables)
+    return ForkedScript(command, Path.cwd(), variables)
+
+
+def in_a_process(*arguments) -> str:
+    """Run a command in the working directory; returns what it printed."""
+    process = start_command(*arguments)
     printed = "".join(process.communicate())
     assert process.returncode == 0, printed
     return printed
