@@ -19,14 +19,15 @@ REPOSITORY = Path(__file__).parents[2]
 BLOCK = re.compile(r"(?:<!-- (?P<mark>[^>]*) -->\n)?```(?P<language>bash|python)\n(?P<code>.*?)```\n", re.DOTALL)
 # Without --slow-docs, a page's commands keep their flags, but take one small step on the first lines of each example.
 # They also run in forks and with tiny models, except for the quickstart.
+TINY_LINES = 6
 TINY = {
     r"(--max-steps |max_steps=|--epochs )\d+": r"\g<1>1",
     r"--batch-size \d+": "--batch-size 2",
     r"--config-name sums": r"\g<0> model.rs.num_rollout_samples=4 model.global_batch_size=4"
     " model.rs.rollout_micro_batch_size=4 model.rs.num_val_samples=2 model.rs.val_rollout_micro_batch_size=2",
     r"SmolLM2-360M": "SmolLM2-135M",
+    r"make_prompts.py \S+ calls\n": rf"\g<0>sed -i '{TINY_LINES + 1},$d' calls/*.jsonl\n",
 }
-TINY_LINES = 6
 
 
 def script_of(page: Path) -> str:
@@ -59,7 +60,7 @@ def lay_out_clone(folder: Path, is_tiny: bool) -> None:
     shutil.copytree(REPOSITORY / "examples", folder / "examples")
     if is_tiny:
         (folder / "Makefile").write_text(tiny((folder / "Makefile").read_text()))
-        for dataset in (folder / "examples").rglob("*.jsonl"):
+        for dataset in [*folder.glob("examples/**/*.jsonl"), *folder.glob("examples/**/*.csv")]:
             dataset.write_bytes(b"".join(dataset.read_bytes().splitlines(keepends=True)[:TINY_LINES]))
 
 
