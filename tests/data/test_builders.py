@@ -9,6 +9,7 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.algorithms.progress import compute_num_steps_per_epoch
 from nemo_aligner.data.nlp.builders import (
+    _end_workers,
     build_dataloader,
     build_dataset_generic,
     build_train_valid_test_datasets,
@@ -321,6 +322,7 @@ def test_training_dataloader(prompts, data_parallel, num_workers):
         rows.append(batch["prompt_index"].tolist())
         assert batch["text"].shape == (2, 1 + 6)
         assert loader.persistent_workers == (num_workers > 0)
+        _end_workers(loader)  # a forked worker of xdist runs no exit handlers
     assert rows == [order[4:6], order[6:8]]
     sampler = loader.batch_sampler
     assert isinstance(sampler, RandomBatchSampler)
@@ -346,6 +348,7 @@ def test_validation_dataloader_flags_what_only_fills_a_batch(prompts, data_paral
         lengths.append(len(loader))
         for batch in loader:
             counted += batch["prompt_index"][~batch["is_padding"]].tolist()
+        _end_workers(loader)
     assert lengths == [2, 2]
     assert sorted(counted) == [0, 1, 2, 3, 4]
     assert len(warnings) == 2  # one a rank
