@@ -1,8 +1,10 @@
 """A GPT with random weights for the benchmarks, and the memory bandwidth that limits its decoding."""
 
+import argparse
 import statistics
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401
 
@@ -13,6 +15,9 @@ from omegaconf import OmegaConf
 from pytorch_lightning import Trainer
 
 from nemo_aligner import device
+
+if TYPE_CHECKING:
+    from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 
 NUM_IDS = 32_000
 
@@ -36,8 +41,8 @@ def rs_section(new_tokens: int, max_rows: int, backend: str) -> dict:
     }  # fmt: skip
 
 
-def random_actor(args, folder: Path):
-    """The GPT of `GPU_MODEL`, with random weights in bf16; needs no archive."""
+def random_actor(args: argparse.Namespace, folder: Path) -> "MegatronGPTRSModel":
+    """Return the GPT of `GPU_MODEL` with random weights in bf16. Its tokenizer is saved in `folder`."""
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -74,7 +79,7 @@ def trainer() -> Trainer:
 
 
 def copy_bandwidth() -> float:
-    """Bytes per second of a large copy, counting both bytes read and bytes written."""
+    """Measure the bytes per second of a large copy, counting both bytes read and bytes written."""
     source = torch.empty(2**28 if device.on_cpu() else 2**31, dtype=torch.uint8, device=device.current_device())
     target = torch.empty_like(source)
     seconds = []
