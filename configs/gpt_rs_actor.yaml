@@ -26,6 +26,9 @@ trainer: # hardware and the training loop
     max_minutes: null # time budget of each start: the run finishes with the last step that fits, and takes at least one
     val_check_interval: 10 # RS steps between validations; 0: never validate
     val_at_start: true # also validate before the first step, unless val_check_interval is 0
+    # also score one greedy response per validation prompt, before the first step and after the last; megatron-rs train
+    # sets it unless scoring may be paid for
+    val_greedy: false
     # RS steps between checkpoints, a multiple of val_check_interval; 0: one at the end
     save_interval: ${.val_check_interval}
     stop_at_reward: null # early stopping: end the run at this mean validation reward
@@ -154,7 +157,7 @@ model: # keys that are not listed here come from the checkpoint's own config
 
   optim: # optimizer settings
     name: distributed_fused_adam # distributed_fused_adam needs Apex; mcore_distributed_optim and adamw work everywhere
-    lr: 9e-07 # learning rate; megatron-rs train chooses one by the model's size
+    lr: 9e-07 # learning rate; megatron-rs train chooses one by the size of the weights
     weight_decay: 0.1 # AdamW weight decay
     betas: [0.9, 0.98] # AdamW betas
     bucket_cap_mb: 200 # gradient bucket size of a distributed optimizer, in MB
@@ -196,6 +199,11 @@ model: # keys that are not listed here come from the checkpoint's own config
     # top_n_rollouts responses reach accept.at_least. The reward must score each response independently
     max_rollouts_per_prompt: null
     sft_steps: 0 # SFT steps on the reference answers, before rejection sampling
+    sft_batch_size: null # most prompts per optimizer update in those SFT steps; null: as in the other steps
+    sft_lr: null # learning rate of those SFT steps, on the same schedule; null: model.optim.lr
+    # megatron-rs train sets model.optim.lr to this multiple of the RMS of the model's weights; a script reads only
+    # model.optim.lr
+    relative_lr: null
     rollout_micro_batch_size: 8 # prompts whose responses are scored together; it does not size the engine's batch
     forward_micro_batch_size: ${.rollout_micro_batch_size} # has no effect
     val_rollout_micro_batch_size: ${.rollout_micro_batch_size} # validation prompts whose responses are scored together

@@ -155,3 +155,13 @@ def data_position(state: Mapping, num_prompts: int, prompts_per_step: int) -> tu
 def has_other_step_size(state: dict, prompts_per_step: int) -> bool:
     """Whether the checkpoint, as in `data_position`, is known to use a different number of prompts per step."""
     return state.get("settings", {}).get(PROMPTS_PER_STEP, prompts_per_step) != prompts_per_step
+
+
+def count_updates(
+    num_prompts: int, top_n_rollouts: int, global_batch_size: int, most_prompts: int | None = None
+) -> int:
+    """Return the optimizer updates of a step with `num_prompts` prompts.
+
+    `most_prompts` is `model.rs.sft_batch_size` for a step of the SFT warm-up, and otherwise None.
+    """
+    return max(num_prompts * top_n_rollouts // global_batch_size, -(-num_prompts // (most_prompts or num_prompts)))

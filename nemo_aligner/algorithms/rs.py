@@ -30,6 +30,7 @@ from nemo_aligner.algorithms.progress import (
     check_num_prompts,
     check_sizes,
     compute_num_rollout_microbatches,
+    count_updates,
     count_validated,
 )
 from nemo_aligner.algorithms.prompt_batches import PromptStream, read_prompts
@@ -55,6 +56,7 @@ from nemo_aligner.monitoring.monitor import Monitor
 from nemo_aligner.monitoring.step_clock import StepClock, timed
 from nemo_aligner.monitoring.step_profile import traced
 from nemo_aligner.monitoring.step_report import table_of
+from nemo_aligner.optim.learning_rate import replaced_rate
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.overrides import is_overridden, overridable
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch, are_equal_columns, is_intact
@@ -137,7 +139,7 @@ class RSTrainer(Position):
         self.acceptance = Acceptance.of(rs.accept, tuple(rs.rewards or ()))
         self.selection = Selection(top_n_rollouts, self.acceptance, rs.selection, of_model.seed)
         self.max_rollouts_per_prompt = rs.max_rollouts_per_prompt
-        self._retry_settings = rs.retry
+        self._retry_settings, self._sft_batch_size, self._sft_lr = rs.retry, rs.sft_batch_size, rs.sft_lr
         self.has_responses = (model.cfg.get("data") or {}).get("data_impl") == "rollouts"
         self._validates_by_loss = (model.cfg.get("data") or {}).get("validation_impl") == "rollouts"
         self.num_val_rollouts_per_prompt = rs.num_val_rollouts_per_prompt
@@ -159,7 +161,14 @@ class RSTrainer(Position):
         self._step_state = StepState()
         self._is_in_inference = False
         self._validator = Validator(
-            self, model, optimizer, self.rollout_phase, self.recovery.unscored, self.monitor, self.timer
+            self,
+            model,
+            optimizer,
+            self.rollout_phase,
+            self.recovery.unscored,
+            self.monitor,
+            self.timer,
+            self._inference,
         )
         self._check_sizes()
 
@@ -382,7 +391,8 @@ class RSTrainer(Position):
     def _split_rows(self, rows: Mapping) -> Batches:
         """This replica's batch for each optimizer step."""
         size, eos_id = self.cfg.model_gbs, self.model.tokenizer.eos_id
-        num_steps = self.num_prompts_per_step * self.top_n_rollouts // size
+        most_prompts = self._sft_batch_size if self._split == "sft" else None
+        num_steps = count_updates(self.num_prompts_per_step, self.top_n_rollouts, size, most_prompts)
         if self._step_state.rows is not None and are_equal_columns(rows, _training_columns(self._step_state.rows)):
             rows = self._step_state.rows  # an override has changed nothing
         may_be_changed = not (self._shortcuts.skips_padding and is_intact(rows))
@@ -428,15 +438,16 @@ class RSTrainer(Position):
 
     def _update(self, batch: Mapping, trained_rows: list[int]) -> tuple[float, dict]:
         """One optimizer step, logged. Appends its number of rows with a token in the loss to `trained_rows`."""
-        start, lr = time.monotonic(), self.optimizer.param_groups[0]["lr"]
-        max_norm = self.loop_settings.gradient_clip_val
+        start, max_norm = time.monotonic(), self.loop_settings.gradient_clip_val
         trained_rows.append(count_trained_rows(batch))
         if self._step_state.is_in_fit:
             self._step_state.trained_batches.append(batch)
         loss, metrics = 0.0, {"loss": 0.0}
         grad_norm: float | None = 0.0
-        if trained_rows[-1] > 0:
-            loss, metrics, grad_norm = optimizer_step(self.model, self.optimizer, batch, max_norm, self.timer)
+        with self._rate_of_step():
+            lr = self.optimizer.param_groups[0]["lr"]
+            if trained_rows[-1] > 0:
+                loss, metrics, grad_norm = optimizer_step(self.model, self.optimizer, batch, max_norm, self.timer)
         metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
         # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
         if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
@@ -450,6 +461,11 @@ class RSTrainer(Position):
             self.scheduler.step()
         self.rs_optimization_step += 1
         return loss, metrics
+
+    def _rate_of_step(self) -> contextlib.AbstractContextManager[None]:
+        if self._split != "sft" or self._sft_lr is None:
+            return contextlib.nullcontext()
+        return replaced_rate(self.optimizer, self.model.cfg.optim.lr, self._sft_lr)
 
     def _log_sampled_step(self, metrics: dict) -> None:
         self.monitor.log_step(self._split, self.step, self._step_state.take_samples(), metrics, self._trained_among)

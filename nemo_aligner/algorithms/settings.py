@@ -43,6 +43,11 @@ class LoopSettings(OpenSection):
     val_at_start: bool = Field(
         False, examples=[True], description="also validate before the first step, unless val_check_interval is 0"
     )
+    val_greedy: bool = Field(
+        False,
+        description="also score one greedy response per validation prompt, before the first step and after the last; "
+        "megatron-rs train sets it unless scoring may be paid for",
+    )
     save_interval: int = Field(
         examples=["${.val_check_interval}"],
         description="RS steps between checkpoints, a multiple of val_check_interval; 0: one at the end",
@@ -125,6 +130,17 @@ class RSSettings(OpenSection):
         "stops once top_n_rollouts responses reach accept.at_least. The reward must score each response independently",
     )
     sft_steps: NonNegativeInt = Field(0, description="SFT steps on the reference answers, before rejection sampling")
+    sft_batch_size: PositiveInt | None = Field(
+        None, description="most prompts per optimizer update in those SFT steps; null: as in the other steps"
+    )
+    sft_lr: NonNegativeFloat | None = Field(
+        None, description="learning rate of those SFT steps, on the same schedule; null: model.optim.lr"
+    )
+    relative_lr: NonNegativeFloat | None = Field(
+        None,
+        description="megatron-rs train sets model.optim.lr to this multiple of the RMS of the model's weights; a "
+        "script reads only model.optim.lr",
+    )
     rollout_micro_batch_size: PositiveInt = Field(
         exclude=True,
         examples=[8],
@@ -273,5 +289,6 @@ class RSSettings(OpenSection):
             ("selection.at_random", selection.at_random, "max_rollouts_per_prompt=null", most is None),
             # some micro-batches may then be empty, or of different sizes
             ("accept.at_least", accepts, "loss_normalization=global_batch", by_global_batch),
+            ("sft_batch_size", self.sft_batch_size, "loss_normalization=global_batch", by_global_batch),
             ("training.max_tokens_per_pack", packs, "loss_normalization=global_batch", by_global_batch),
         )

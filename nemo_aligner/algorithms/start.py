@@ -13,6 +13,7 @@ from nemo_aligner.algorithms.validation import Validator
 from nemo_aligner.flag_names import named, run_folder_setting
 from nemo_aligner.log import note
 from nemo_aligner.monitoring.monitor import Monitor
+from nemo_aligner.report.run_files import VALIDATIONS
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,7 @@ class Start:
         archive.
         """
         position, step, loop = self.position, self.position.step, self.position.loop_settings
-        is_validation_pending = step > 0 and self.recovery.unscored.is_pending("val", step)
+        is_validation_pending = step > 0 and any(self.recovery.unscored.is_pending(x, step) for x in VALIDATIONS)
         self.monitor.resume(step, repeats_validation=step == 0 or is_validation_pending)
         has_stopped = not is_validation_pending and self.validator.stop_if_good()
         self.validator.timer.start()

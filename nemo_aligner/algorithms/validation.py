@@ -1,6 +1,7 @@
 """Validation: sampling or measuring the validation set, logging the result, and early stopping."""
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,6 +16,7 @@ from nemo_aligner.log import note
 from nemo_aligner.monitoring.measurement import Measurement, measure_validation
 from nemo_aligner.monitoring.monitor import Monitor
 from nemo_aligner.monitoring.step_clock import StepClock, timed
+from nemo_aligner.report.run_files import GREEDY
 from nemo_aligner.rollout import Prompt
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
@@ -25,7 +27,7 @@ from nemo_aligner.sampling.selection import Acceptance
 class Validator:
     """The parts of a validation that surround the trainer's `run_validation`, which a subclass may override.
 
-    Its methods are collective over the job.
+    Its methods are collective over the job. `inference` is a context manager in which the model can sample.
     """
 
     position: Position
@@ -35,20 +37,35 @@ class Validator:
     unscored: UnscoredRollouts
     monitor: Monitor
     timer: StepClock
+    inference: Callable[[], AbstractContextManager[None]]
     _logs_later: bool = False
+    _sampled: list[list[Prompt]] | None = None  # the prompts of the latest validation, unless it was greedy itself
 
     @timed("validation_time")
     @timed("validation")
     def run(self, run_validation: Callable[[], dict | None]) -> None:
         """Call `run_validation`, log the metrics that it returns, and check for early stopping. Used by `fit`.
 
-        The metrics are logged only after the call, so that a subclass's `run_validation` can change them.
+        The metrics are logged only after the call, so that a subclass's `run_validation` can change them. The first
+        and the last validation of a run are followed by a greedy one, if that is configured.
         """
         self._logs_later = True
         try:
             self._log(run_validation())
         finally:
             self._logs_later = False
+        position = self.position
+        if self._sampled and position.loop_settings.val_greedy and not 0 < position.step < position.max_steps:
+            self._validate_greedily(self._sampled)
+
+    def _validate_greedily(self, batches: list[list[Prompt]]) -> None:
+        """Log the scored greedy response to each prompt. Neither the metrics nor early stopping depend on them."""
+        step, model, rollout_log = self.position.step, self.model, self.monitor.rollout_log
+        self.monitor.progress.begin("greedy validation")
+        store = StepStore(rollout_log, self.unscored, GREEDY, step)
+        with torch.no_grad(), self.inference(), model.sampling_by({**model.val_sampling_params, "use_greedy": True}):
+            rollouts = self.phase.run(batches, Budget(1), store, self.position.step_for_rewards)
+        rollout_log.write(GREEDY, step, rollouts)
 
     def begin(self) -> None:
         """Show in the progress display that a validation has begun.
@@ -83,9 +100,10 @@ class Validator:
         store = StepStore(self.monitor.rollout_log, self.unscored, "val", step)
         with model.sampling_by(model.val_sampling_params):
             rollouts = self.phase.run(batches, Budget(num_rollouts), store, self.position.step_for_rewards)
-            is_plain_sample = SamplingParams.of(model.sampling_params).is_plain
+            params = SamplingParams.of(model.sampling_params)
+        self._sampled = None if params.use_greedy else batches
         measurement = measure_validation(rollouts, num_rollouts, acceptance, model.tokenizer)
-        self.monitor.add_validation(step, measurement, is_plain_sample)
+        self.monitor.add_validation(step, measurement, params.is_plain)
         return measurement
 
     def finish(self, metrics: dict) -> dict:

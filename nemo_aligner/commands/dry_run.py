@@ -1,4 +1,4 @@
-"""`megatron-rs train --dry-run`: shows what a run would do, without loading weights or writing files."""
+"""`megatron-rs train --dry-run`: shows what a run would do, without loading the model or writing files."""
 
 import sys
 import tempfile
@@ -30,6 +30,7 @@ from nemo_aligner.environments.pool import EnvironmentPool
 from nemo_aligner.errors import quoted
 from nemo_aligner.hf_weights.model_paths import is_archive
 from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.model_scale import rms_of_model
 from nemo_aligner.loading.origin import origin_in_words
 from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config, tokenizer_path
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, tokens_at_a_time
@@ -42,6 +43,7 @@ from nemo_aligner.monitoring.example_watch import example_of, first_example
 from nemo_aligner.report.example import Example, visible
 from nemo_aligner.resolver.automatic import STEPS_OF_A_BUDGET
 from nemo_aligner.resolver.config_file import as_yaml, referenced_numbers
+from nemo_aligner.resolver.learning_rate import rate_in_words
 from nemo_aligner.resolver.resolve import resolve
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
@@ -67,13 +69,14 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
     show_only_notes()
     is_terminal = sys.stdout.isatty()
     with waiting("choosing the settings"):
-        stored = stored_config(config_and_tokenizer(request.model, request.options))
+        source = config_and_tokenizer(request.model, request.options)
+        stored, rms = stored_config(source), rms_of_model(source)
         model = tokenizer_path(request.model, request.options)
         if model.is_file() and not is_archive(model):  # GGUF
             folder = user_code.enter_context(tempfile.TemporaryDirectory())
             open_source(model).tokenizer().save_pretrained(folder)
             model = Path(folder)
-        draft = resolve(request, stored).draft
+        draft = resolve(request, stored, rms).draft
         config, tokenizer = resolve_config(draft.values, stored), load_tokenizer(model)
     if not is_terminal:
         print(as_yaml(draft))
@@ -81,7 +84,7 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
     example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
     write = partial(show, on=Console()) if is_terminal else lambda line: print(f"# {line}".rstrip())
     if is_terminal:
-        lines = _summary(request, config, example, answer)
+        lines = _summary(request, draft, config, example, answer)
     else:
         lines = _comments(request, draft, config, example, answer)
     for line in chain(origin_in_words(request.model, request.options), lines):
@@ -143,11 +146,11 @@ def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]
     yield f"length     {', or '.join([*limits, *([f'{loop.max_minutes:g} min'] if loop.max_minutes else [])])}"
 
 
-def _summary(request: TrainRequest, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
+def _summary(request: TrainRequest, draft: Draft, config: RunConfig, example: Example, answer: Any) -> Iterator[str]:
     """Yield the lines of the dry run's summary for a terminal, which fits on one screen."""
     yield from _model_and_length(request, config)
     yield f"prompts    {_split_in_words(config)}"
-    yield from method_lines(config.settings)
+    yield from method_lines(config.settings, rate_reason=rate_in_words(draft))
     yield from (f"read as    {line}" for line in data_in_words(config.values.model.data))
     yield from example.lines()
     if not example.in_loss:
@@ -191,7 +194,7 @@ def _comments(request: TrainRequest, draft: Draft, config: RunConfig, example: E
     yield from _memory(config)
     yield ""
     yield from _model_and_length(request, config)
-    yield from method_lines(config.settings)
+    yield from method_lines(config.settings, rate_reason=rate_in_words(draft))
 
 
 def _quoted(mark: str, text: str) -> Iterator[str]:

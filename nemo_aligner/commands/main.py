@@ -429,6 +429,7 @@ def report(
     from nemo_aligner.report.best_step import best_in_words, sft_steps_of
     from nemo_aligner.report.confusion import labels_in_words
     from nemo_aligner.report.evaluation import print_evaluation
+    from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
     from nemo_aligner.report.page import write_page
     from nemo_aligner.report.run_files import read_rollouts
     from nemo_aligner.report.scores import changes_in_words
@@ -440,10 +441,12 @@ def report(
     heldout, num_sft = read_rollouts(run, "val"), sft_steps_of(run)
     for line in [
         *changes_in_words(heldout, num_sft),
+        *finished_in_words(heldout),
         *best_in_words(run, heldout, num_sft),
         *losses_in_words(read_losses(run / "rollouts")),
         *labels_in_words(verdict.before_and_after(heldout)),
         *verdict.no_gain(heldout),
+        *worse_when_finished(run, heldout),
         *verdict.collapse_of_run(heldout),
         f"report     {page}",
     ]:

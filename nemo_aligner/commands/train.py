@@ -27,12 +27,14 @@ from nemo_aligner.distributed.termination import exiting_at_once
 from nemo_aligner.errors import CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.loading.model_scale import rms_of_model
 from nemo_aligner.loading.pretrained import archive_for_run
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
+from nemo_aligner.resolver.learning_rate import rate_in_words
 from nemo_aligner.resolver.resolve import Resolution, resolve
 from nemo_aligner.resolver.stored_run import StoredRun, check_same_model, inputs_of
 from nemo_aligner.resolver.train_request import TrainRequest
@@ -57,7 +59,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         check_same_model(request)  # before another one is converted
     archive = archive_for_run(request.model, folder.folder, request.options)
     with waiting("choosing the settings"):
-        resolution = resolve(request, load_checkpoint_model_config(str(archive)))
+        resolution = resolve(request, load_checkpoint_model_config(str(archive)), rms_of_model(archive))
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     stored = StoredRun(folder.folder, resolution.state, config)
     is_legacy = settings.trainer.rs.legacy_exit_codes
@@ -115,6 +117,10 @@ class _Start(Supervisor):
     @property
     def with_prompt(self) -> bool:
         return self.folder.export_options.with_prompt
+
+    @property
+    def rate_reason(self) -> str:
+        return rate_in_words(self.resolution.draft)
 
     def lock(self, log_dir: Path) -> None:
         """The folder is claimed already."""

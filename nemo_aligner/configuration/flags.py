@@ -26,6 +26,8 @@ _ALL = (*_SAMPLING, "score")
 MAX_STEPS, MAX_EPOCHS, SFT_STEPS = "trainer.rs.max_steps", "trainer.rs.max_epochs", "model.rs.sft_steps"
 BUDGET, SPLIT = "model.rs.max_rollouts_per_prompt", ("model.data.held_out", "model.data.splits_string")
 RETRY_ROUNDS, SKIP_UNSOLVED = "model.rs.retry.rounds", "model.rs.selection.skip_unsolved"
+LR, RELATIVE_LR = "model.optim.lr", "model.rs.relative_lr"
+SFT_LR, SFT_BATCH_SIZE = "model.rs.sft_lr", "model.rs.sft_batch_size"
 COLLECTIVE_TIMEOUT = "trainer.rs.collective_timeout_minutes"
 SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_UNSOLVED)
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
@@ -233,8 +235,14 @@ class Flags:
     seed: int = flag(0, "Sampling", "Random seed", commands=_SAMPLING, key="model.seed", default_in_train="1234", min=0)
 
     lr: float | None = flag(
-        None, "Training", "Learning rate (default: by model size and batch size; --dry-run shows why)",
-        key="model.optim.lr", names=("--lr", "--learning-rate"), min=0, metavar="NUMBER",
+        None, "Training", "Learning rate (default: by the size of the weights and of the batch; --dry-run shows why)",
+        key=LR, replaces=(RELATIVE_LR,), names=("--lr", "--learning-rate"), min=0, metavar="NUMBER",
+    )
+    relative_lr: float | None = flag(
+        None, "Training",
+        "Learning rate as a multiple of the RMS of the model's weights, so that a command suits other models too "
+        "(default: 1e-4 at the default batch size; more for SFT and LoRA)",
+        key=RELATIVE_LR, replaces=(LR,), min=0, metavar="NUMBER",
     )
     max_steps: int | None = flag(
         None, "Training", "Number of sample-and-train steps (default: 20; 10 after the warm-up of --reward label)",

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from nemo_aligner.configuration.flags import RETRY_ROUNDS, SKIP_UNSOLVED
+from nemo_aligner.configuration.flags import RETRY_ROUNDS, SFT_BATCH_SIZE, SKIP_UNSOLVED
 from nemo_aligner.precision import ROUNDING
 from nemo_aligner.settings import value_at
 
@@ -26,9 +26,11 @@ def with_implicit_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
 
     Until version 0.2.0, the last that did not store the precision, a column `system` was ordinary data. Version 0.3.0,
     whose environment section has no weight, did not add `get_reward` to the reward. Before 0.9.0, no run retried
-    prompts or skipped ties. Before 0.10.0, all runs rounded to nearest.
+    prompts or skipped ties. Before 0.10.0, all runs rounded to nearest. Before 0.13.0, the SFT warm-up had the run's
+    batches.
     """
-    implicit: dict[str, object] = {RETRY_ROUNDS: 0, SKIP_UNSOLVED: False, ROUNDING: "nearest"} if stored else {}
+    before_their_keys = {RETRY_ROUNDS: 0, SKIP_UNSOLVED: False, ROUNDING: "nearest", SFT_BATCH_SIZE: None}
+    implicit: dict[str, object] = {**before_their_keys} if stored else {}
     if stored and "trainer.precision" not in stored:
         implicit[SYSTEM_COLUMN] = False
     if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:

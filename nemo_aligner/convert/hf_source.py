@@ -29,6 +29,7 @@ from nemo_aligner.hf_weights.quantization import MODELOPT_CONFIG, modelopt_algor
 from nemo_aligner.hub import check_is_fetched
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
+from nemo_aligner.weight_scale import weight_rms
 
 # Of rotary angles, and the causal mask of a GPT-2.
 _TABLES = re.compile(r"(rotary_emb\.inv_freq|(^|\.)h\.\d+\.attn\.(masked_)?bias)$")
@@ -246,6 +247,11 @@ def open_source(path: str | Path, warns: bool = True) -> HFFolder | GGUFFile:
     if not (path / "config.json").is_file():
         raise ValueError(f"{path}: {what_it_is(path)}")
     return HFFolder(path, warns)
+
+
+def source_rms(source: HFFolder | GGUFFile) -> float | None:
+    """Return the `weight_rms` of a model's dequantized weights. Raises ValueError if a file is incomplete."""
+    return weight_rms(source.tensors_beside(set()), source.tensor)
 
 
 def origin_of(folder: Path) -> dict[str, str | None]:

@@ -24,7 +24,7 @@ from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_file
 from nemo_aligner.convert.card_metadata import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
-from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, origin_of
+from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, origin_of, source_rms
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, has_rows_of_tokens, hf_names, turned
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of
@@ -42,6 +42,7 @@ from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
 from nemo_aligner.precision import Rounding, chosen_rounding
 from nemo_aligner.rounding import rounded
 from nemo_aligner.terminal import counting
+from nemo_aligner.weight_scale import WEIGHT_RMS
 
 NEW_EMBEDDING = "hf_original.has_new_embedding"  # in an archive's config; see `replace_if_untrained_`
 HAD_PREAMBLE = "hf_original.had_preamble"  # in an archive's config: its source was exported with --with-prompt
@@ -150,6 +151,7 @@ def _convert(
         rounding = chosen_rounding(rounding, has_updates=bool(merged_from), cfg=cfg)
         _copy_weights(source, model.get_model_module_list()[0], "nearest" if source.precision() == "bf16" else rounding)
         with open_dict(model.cfg):
+            model.cfg[WEIGHT_RMS] = source_rms(source)
             if end_of_turn is not None and _prepare_end_of_turn(model, tokenizer, end_of_turn):
                 model.cfg.hf_base_model = {"name": None, "revision": None}  # it is no longer that model
                 OmegaConf.update(model.cfg, NEW_EMBEDDING, True, force_add=True)

@@ -127,7 +127,7 @@ class OptimizerSettings(OpenSection):
         description="distributed_fused_adam needs Apex; mcore_distributed_optim and adamw work everywhere",
     )
     lr: NonNegativeFloat = Field(
-        examples=[9e-7], description="learning rate; megatron-rs train chooses one by the model's size"
+        examples=[9e-7], description="learning rate; megatron-rs train chooses one by the size of the weights"
     )
     weight_decay: NonNegativeFloat = Field(0.0, examples=[0.1], description="AdamW weight decay")
     betas: Annotated[list[Annotated[float, Field(ge=0, lt=1)]], Field(min_length=2, max_length=2)] | None = Field(

@@ -95,8 +95,8 @@ class HealthWatch:
             f'are not trained on{best}; {fix} (shown once; report.html has every step under "Finished responses")'
         )
 
-    def look(self, step: int, metrics: dict[str, float], rewards: pd.Series) -> None:
-        """`metrics`: of a step; `rewards`: of all its rollouts."""
+    def look(self, step: int, metrics: dict[str, float], rewards: pd.Series) -> str | None:
+        """Return a warning, at most once, if a step's `metrics` and `rewards` show that the policy has collapsed."""
         are_equal = rewards.max() - rewards.min() <= EQUAL * abs(rewards.mean())
         has_trained = metrics.get("trained_prompts") != 0  # otherwise `SelectionWatch` names the cause
         self._first = self._first or (step, metrics)
@@ -109,14 +109,14 @@ class HealthWatch:
         # With hardly any finished responses to begin with, their share halves by chance.
         rambles = first["fraction_finished"] > _MANY and metrics["fraction_finished"] < first["fraction_finished"] / 2
         if self._has_collapsed or not ((is_surer and gain < -2 * error) or (rambles and gain <= 0)):
-            return
+            return None
         self._has_collapsed = True
         changes = [
             f"{name} from {first[name]:.2f} to {metrics[name]:.2f}"
             for name in ("global_rewards", "entropy", "fraction_finished")
             if name in first and name in metrics
         ]
-        log.warning(
+        return (
             f"the policy has collapsed: since {step_name(began + 1, self._num_sft_steps)}, "
             f"train_rollouts/{', '.join(changes)}; start a new "
             f"run with a lower {named('model.optim.lr')}, from the original model or a checkpoint before the collapse"

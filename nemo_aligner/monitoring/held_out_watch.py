@@ -9,7 +9,6 @@ import torch
 from typing_extensions import Self
 
 from nemo_aligner.flag_names import assigned
-from nemo_aligner.log import log
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.report.best_step import difference
 from nemo_aligner.report.scores import SURE
@@ -92,8 +91,8 @@ class HeldOutWatch:
         for validation in validations:
             self._add(validation)
 
-    def look(self, validation: Validation, num_passes: float, lr: float, loses_truncated: bool = False) -> None:
-        """Record a validation, and warn if it is significantly worse than the best one so far.
+    def look(self, validation: Validation, num_passes: float, lr: float, loses_truncated: bool = False) -> str | None:
+        """Record a validation, and return a warning if it is significantly worse than the best one so far.
 
         The warning is not repeated until there is a new best validation.
 
@@ -110,10 +109,11 @@ class HeldOutWatch:
                 cause = (
                     f"the length limit, as {1 - best.finished:.0%} of the responses were truncated and not trained on"
                 )
-            log.warning(
+            return (
                 f"the model has become worse since {step_name(best.step, self._num_sft_steps)}: reward {change:+.3f} "
                 f"± {error:.3f} for the same validation prompts; likely cause: {cause}"
             )
+        return None
 
     def reason_to_stop(self) -> str | None:
         """Return a message that says why training should stop early, or None if it should continue.

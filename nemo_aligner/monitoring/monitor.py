@@ -29,6 +29,7 @@ from nemo_aligner.monitoring.summaries import detectable_change, held_out, imita
 from nemo_aligner.monitoring.text_watch import TextWatch, are_answers, remedy_for_hacking
 from nemo_aligner.report import validation_loss
 from nemo_aligner.report.background import BackgroundPage
+from nemo_aligner.report.run_files import VALIDATIONS, WARNINGS
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.selection import Acceptance
 from nemo_aligner.sampling.settings import AcceptSettings, SelectionSettings
@@ -126,7 +127,7 @@ class Monitor:
         """
         for split in ("sft", "train", TRAINED_ON):
             self.rollout_log.set_aside(split, step)
-        for split in ("val", validation_loss.SPLIT):
+        for split in (*VALIDATIONS, validation_loss.SPLIT, WARNINGS):
             self.rollout_log.set_aside(split, step if repeats_validation else step + 1)
         self.held_out.restore(self.rollout_log)
 
@@ -179,9 +180,16 @@ class Monitor:
         if not sampled.is_supervised:
             self.health.has_lost_to_truncation |= self.selection.kind == TRUNCATED  # already warned of
             self.health.look_at_truncation(table, sampled.num_comparable)
-            self.health.look(step, measurement.metrics, table.reward)
-            self.text.look(step, measurement.metrics, are_answers(sampled.scored, self.rollout_log.reward_columns))
+            may_be_alike = are_answers(sampled.scored, self.rollout_log.reward_columns)
+            self._warn_of_damage(step + 1, self.health.look(step, measurement.metrics, table.reward))
+            self._warn_of_damage(step + 1, self.text.look(step, measurement.metrics, may_be_alike))
             self.labels.look(step, table, sampled.rollouts)
+
+    def _warn_of_damage(self, step: int, warning: str | None) -> None:
+        """Show a warning that the model is getting worse, if there is one, and save it for the report."""
+        if warning is not None:
+            log.warning(warning)
+            self.rollout_log.write_warning(step, warning)
 
     def show_step(self, step: int, last_step: int, loss: float) -> None:
         """Print a one-line summary of the training step that was logged last, such as its reward and loss."""
@@ -254,7 +262,7 @@ class Monitor:
         if loss is not None:
             note(f"validation loss {loss:.4f}")
             self.report.log_rollouts("val", step, metrics, {"loss": loss})
-            self.held_out.look(Validation.of_loss(step, loss), num_passes, lr)
+            self._warn_of_damage(step, self.held_out.look(Validation.of_loss(step, loss), num_passes, lr))
             return
         if validation is None:  # an override has its own way to validate
             self.report.log_rollouts("val", step, metrics, {})
@@ -264,7 +272,8 @@ class Monitor:
         if step == 0 and (line := detectable_change(own, table.problem.nunique(), table.reward)):
             note(INDENT + line)
         self.report.log_rollouts("val", step, metrics, own)
-        self.held_out.look(Validation.of(step, table), num_passes, lr, self.health.has_lost_to_truncation)
+        warning = self.held_out.look(Validation.of(step, table), num_passes, lr, self.health.has_lost_to_truncation)
+        self._warn_of_damage(step, warning)
 
     @property
     def _validation_measures_drift(self) -> bool:

@@ -19,7 +19,7 @@ from nemo_aligner.log import log
 from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.report import validation_loss
 from nemo_aligner.report.references import save_references
-from nemo_aligner.report.run_files import rollout_table
+from nemo_aligner.report.run_files import VALIDATIONS, WARNINGS, rollout_table
 from nemo_aligner.report.snippet import EPISODE_PROMPT
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.stored_files import write_record
@@ -82,8 +82,8 @@ class RolloutLog:
         Args:
             kept: those of them that were selected for training.
         """
-        if self.folder is not None and split == "val" and self.sends_validation:
-            self._send_validation(step, rollouts if self.rank > 0 and is_replica_source() else ())
+        if self.folder is not None and split in VALIDATIONS and self.sends_validation:
+            self._send_validation(split, step, rollouts if self.rank > 0 and is_replica_source() else ())
             rollouts = rollouts if self.rank == 0 else ()
         if self.folder is None or not is_replica_source():
             return
@@ -103,16 +103,16 @@ class RolloutLog:
         except OSError as error:  # training does not depend on the log
             log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
 
-    def _send_validation(self, step: int, rollouts: Sequence[Rollout]) -> None:
+    def _send_validation(self, split: str, step: int, rollouts: Sequence[Rollout]) -> None:
         """Have global rank 0 append every rank's rollouts to its own file. Collective over all ranks."""
         lines = self._lines(step, [each for each in rollouts if not each.prompt.is_padding], set())
         gathered: list[list[dict]] = [[]] * torch.distributed.get_world_size()
         torch.distributed.gather_object(lines, gathered if torch.distributed.get_rank() == 0 else None)
         try:
             for of_rank in filter(None, gathered):
-                self._append("val", of_rank)
+                self._append(split, of_rank)
         except OSError as error:
-            log.warning(f"rollouts of step {step} are missing in {self._path('val')}: {error}")
+            log.warning(f"rollouts of step {step} are missing in {self._path(split)}: {error}")
 
     def _save_episode_prompt(self, rollout: Rollout, replaces: bool) -> None:
         assert self.folder is not None
@@ -121,12 +121,19 @@ class RolloutLog:
 
     def write_loss(self, step: int, loss: float) -> None:
         """Append a validation loss, on global rank 0. A failure is only a warning."""
+        self._write_once("the validation loss", validation_loss.SPLIT, step, loss=loss if math.isfinite(loss) else None)
+
+    def write_warning(self, step: int, text: str) -> None:
+        """Append a warning for the report, after `step` steps, on global rank 0. A failure is only a warning."""
+        self._write_once("a warning", WARNINGS, step, text=text)
+
+    def _write_once(self, subject: str, split: str, step: int, **fields: object) -> None:
         if self.folder is None or torch.distributed.get_rank() != 0:
             return
         try:
-            self._append(validation_loss.SPLIT, [{"step": step, "loss": loss if math.isfinite(loss) else None}])
+            self._append(split, [{"step": step, **fields}])
         except OSError as error:
-            log.warning(f"the validation loss of step {step} is missing in {self.folder}: {error}")
+            log.warning(f"{subject} of step {step} is missing in {self.folder}: {error}")
 
     def read(self, split: str) -> pd.DataFrame:
         """The logged rollouts of a split: `step`, `prompt` (its index), `problem`, `reward`, `finished`."""

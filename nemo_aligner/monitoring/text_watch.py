@@ -118,10 +118,11 @@ class TextWatch:
         self._last: StepText | None = None
         self._has_warned = self.suspects_hacking = False
 
-    def look(self, step: int, metrics: Mapping[str, float], may_be_alike: bool = False) -> None:
-        """Record the metrics of the responses sampled after `step` steps, and warn once of possible reward hacking.
+    def look(self, step: int, metrics: Mapping[str, float], may_be_alike: bool = False) -> str | None:
+        """Record the metrics of the responses sampled after `step` steps.
 
-        Only global rank 0 saves the first step's figures to a file.
+        The result is a warning of possible reward hacking, at most once. Only global rank 0 saves the first step's
+        figures to a file.
 
         Args:
             may_be_alike: similar responses are expected, as with labels (see `are_answers`), so there is no warning.
@@ -134,11 +135,12 @@ class TextWatch:
         self.suspects_hacking = change is not None
         if self.suspects_hacking and not self._has_warned:
             self._has_warned = True
-            log.warning(
+            return (
                 f"possible reward hacking: since {step_name(first.step + 1, self._num_sft_steps)}, the reward rose "
                 f"from {first.reward:.2f} to {now.reward:.2f} while {change}. Read the responses in the report; if "
                 f"they are worse, {self._remedy} (shown once)"
             )
+        return None
 
     def in_words(self, drift: float) -> str | None:
         """Return a log line with the responses' length and repetition at the first and last step, and the drift.

@@ -1,8 +1,9 @@
 """The learning rate of a run: a schedule that fits the run's length, and the rates that it will have."""
 
+import contextlib
 import copy
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
 import torch
@@ -80,6 +81,19 @@ def go_on_from_beginning(schedule: LRScheduler, beginning: dict) -> None:
                 schedule.step()
         if schedule.get_last_lr() == rates:
             return
+
+
+@contextlib.contextmanager
+def replaced_rate(optimizer: torch.optim.Optimizer, peak: float, new_peak: float) -> Iterator[None]:
+    """Make the optimizer follow its schedule with the peak rate `new_peak` in place of `peak`, within the context."""
+    groups = [(group, group["lr"]) for group in optimizer.param_groups]
+    for group, rate in groups:
+        group["lr"] = new_peak * (rate / peak if peak else 1)
+    try:
+        yield
+    finally:
+        for group, rate in groups:
+            group["lr"] = rate
 
 
 def log_learning_rates(scheduler, num_steps: int) -> None:

@@ -33,6 +33,11 @@ def sft_steps_of(run: Path) -> int:
     return _settings_of(run).get("model", {}).get("rs", {}).get("sft_steps") or 0
 
 
+def learning_rate_of(run: Path) -> float | None:
+    """Return a run's learning rate; None if its folder has no settings."""
+    return _settings_of(run).get("model", {}).get("optim", {}).get("lr")
+
+
 def _settings_of(run: Path) -> dict:
     file = run / "hparams.yaml"
     return yaml.safe_load(file.read_text()) if file.exists() else {}

@@ -15,13 +15,15 @@ from nemo_aligner.report.confusion import label_sections
 from nemo_aligner.report.curves import curves, shared_template
 from nemo_aligner.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
 from nemo_aligner.report.example import Example
-from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts, unfinished_page
-from nemo_aligner.report.scores import changes
+from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
+from nemo_aligner.report.run_files import GREEDY, PAGE, read_metrics, read_rollouts, read_warnings, unfinished_page
+from nemo_aligner.report.scores import GREEDY_LEGEND, changes
 from nemo_aligner.report.shown import shown_prompts, validations
 from nemo_aligner.report.snippet import usage_section
 from nemo_aligner.report.validation_loss import losses_in_words, read_losses
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, no_gain
 from nemo_aligner.rewards.names import short_name
+from nemo_aligner.words import step_name
 
 
 def write_page(folder: Path, into: Path | None = None, models: dict[str, pd.DataFrame] | None = None) -> Path:
@@ -64,14 +66,27 @@ def _of_run(run: Path) -> dict:
     losses, num_sft_steps = read_losses(run / "rollouts"), sft_steps_of(run)
     drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses, num_sft_steps)
     by_step = {} if heldout.empty else dict(iter(heldout.groupby("step")))
+    if (scored := changes(heldout, num_sft_steps)) is not None and GREEDY in scored[1].index:
+        scored = f"{scored[0]}; {GREEDY_LEGEND}", scored[1]
+    warnings = (f"warning at {step_name(step, num_sft_steps)}: {text}" for step, text in read_warnings(run))
     return {
         "settings": _settings(cfg),
         "example": Example.read(run / "rollouts"),
         "usage": usage_section(run),
-        "scores": changes(heldout, num_sft_steps),
-        "best": [*shares_of_gain(by_step, num_sft_steps), *best_in_words(run, heldout, num_sft_steps)],
+        "scores": scored,
+        "best": [
+            *finished_in_words(heldout),
+            *shares_of_gain(by_step, num_sft_steps),
+            *best_in_words(run, heldout, num_sft_steps),
+        ],
         "labels": label_sections(before_and_after(heldout)),
-        "verdict": [*collapse_of_run(heldout), *no_gain(heldout), *losses_in_words(losses)],
+        "verdict": [
+            *worse_when_finished(run, heldout),
+            *collapse_of_run(heldout),
+            *no_gain(heldout),
+            *losses_in_words(losses),
+            *warnings,
+        ],
         "figures": [(*texts, figure.to_json()) for *texts, figure in drawn],
         "figure_template": shared_template(),
         "prompts": prompts,

@@ -15,6 +15,8 @@ from nemo_aligner.rewards.graders.labels import deciding_text
 from nemo_aligner.terminal import counting
 
 PAGE = "report.html"
+GREEDY, WARNINGS = "greedy", "warnings"  # splits of the rollout log
+VALIDATIONS = ("val", GREEDY)
 _DETAIL = "reward/"  # as among a run's metrics
 _TRUTH_VALUES = LabelSet.from_entries(["true=yes", "false=no"])
 TEXTS = (
@@ -57,7 +59,8 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     """The rollouts of all replicas in the order of steps, prompts and numbers, as `RolloutLog` has written them.
 
     Columns are the names in a line of the log; `prompt` is the prompt's index. Texts are left out, as they may be
-    large; `texts_of` fetches them. The split "val" also has the columns of `with_labels`.
+    large; `texts_of` fetches them. The split "val" also has the columns of `with_labels` and, if the run has
+    validated greedily, the column `greedy`: the reward of the greedy response to that prompt at that step, or NaN.
     """
     folder = run / "rollouts"
     columns, labels = read_references(folder)
@@ -66,7 +69,19 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
         return rollouts
     add_missing_columns(rollouts)
     rollouts = rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
-    return with_labels(rollouts, labels) if split == "val" else rollouts
+    if split != "val":
+        return rollouts
+    if not (greedy := read_rollouts(run, GREEDY)).empty:
+        rollouts = rollouts.join(greedy.groupby(["step", "prompt"]).reward.mean().rename(GREEDY), on=["step", "prompt"])
+    return with_labels(rollouts, labels)
+
+
+def read_warnings(run: Path) -> list[tuple[int, str]]:
+    """Return the warnings that the model is getting worse, as the terminal showed them, each after its step count."""
+    lines = (
+        line for path in run.glob(f"rollouts/{WARNINGS}_rank*.jsonl") for line in path.read_bytes().split(b"\n")[:-1]
+    )
+    return [(each["step"], each["text"]) for each in map(json.loads, lines)]
 
 
 def with_labels(rollouts: pd.DataFrame, labels: LabelSet | None) -> pd.DataFrame:

@@ -6,13 +6,14 @@ from collections.abc import Mapping
 import numpy as np
 import pandas as pd
 
-from nemo_aligner.report.run_files import reward_names
+from nemo_aligner.report.run_files import GREEDY, reward_names
 from nemo_aligner.words import counted, step_name
 
 PASSES = 1.0  # what a grader gives a right response
 SURE = 2  # a difference of so many standard errors is no accident
 TARGET_ERROR = 0.01  # the standard error that a validation aims for
 LEGEND = "(finished: not cut off at the length limit; tokens: mean response length)"  # scripts read the rows by name
+GREEDY_LEGEND = "greedy: the reward at temperature 0; all other rows are of sampled responses"
 
 
 def with_error(mean: float, error: float, sign: str = "") -> str:
@@ -80,8 +81,11 @@ def changes(heldout: pd.DataFrame, num_sft_steps: int = 0) -> tuple[str, pd.Data
 
 def changes_in_words(heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
     """`changes` as lines for the terminal."""
-    found = changes(heldout, num_sft_steps)
-    return [] if found is None else [found[0], *map(str.rstrip, found[1].to_string().splitlines()), LEGEND]
+    if (found := changes(heldout, num_sft_steps)) is None:
+        return []
+    title, table = found
+    of_greedy = [f"({GREEDY_LEGEND})"] * (GREEDY in table.index)
+    return [title, *map(str.rstrip, table.to_string().splitlines()), *of_greedy, LEGEND]
 
 
 def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold: float | None = None) -> pd.DataFrame:
@@ -117,7 +121,8 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold:
 def _of_prompts(rollouts: pd.DataFrame, threshold: float | None) -> pd.DataFrame:
     """A row for each prompt."""
     of_prompt = rollouts.groupby("prompt")
-    scores = {name: of_prompt[name].mean() for name in reward_names(rollouts) if rollouts[name].notna().any()}
+    names = [*reward_names(rollouts), *[GREEDY] * (GREEDY in rollouts)]
+    scores = {name: of_prompt[name].mean() for name in names if rollouts[name].notna().any()}
     if threshold is not None:
         passes = (
             (rollouts.reward.astype("float32") >= np.float32(threshold))

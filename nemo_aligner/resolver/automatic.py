@@ -22,6 +22,7 @@ from nemo_aligner.configuration.flags import (
     MAX_EPOCHS,
     MAX_STEPS,
     RETRY_ROUNDS,
+    SFT_BATCH_SIZE,
     SFT_STEPS,
     SKIP_UNSOLVED,
     Flags,
@@ -48,7 +49,7 @@ from nemo_aligner.resolver import classification
 from nemo_aligner.resolver.precision import for_precision, possible_rounding
 from nemo_aligner.resolver.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.rewards.functions.instances import default_num_workers
-from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote
+from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote, may_be_paid_for
 from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
 from nemo_aligner.settings import check_multiple, value_at
@@ -68,19 +69,18 @@ _BY_LOSS = {
     "mode": "min",
     "filename": "megatron_gpt-{step}-{consumed_samples}-{rs_optimization_step}-{epoch}-{val_loss:.6f}",
 }
-_LR, _PROMPTS, _ROWS = "model.optim.lr", "model.rs.num_rollout_samples", "model.global_batch_size"
+_PROMPTS, _ROWS = "model.rs.num_rollout_samples", "model.global_batch_size"
 _SAMPLES, _FILES = "model.rs.num_rollouts_per_prompt", "model.data.data_prefix"
 
 
 def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | None = None) -> Iterator[Choice]:
-    """Yield values for the settings that the user need not give: hardware, learning rate, reward and dataset.
+    """Yield values for the settings that the user need not give: hardware, reward and dataset.
 
     Args:
         stored: the config of the model to train.
         earlier: the saved settings of the run that is resumed; None for a new run.
     """
     yield from for_hardware(stored, draft, data, earlier)
-    yield _learning_rate(stored, draft)
     if data.validation:
         _warn_of_trained_prompts(data, draft)
     if _has_responses(draft):
@@ -107,47 +107,6 @@ def _num_replicas(draft: Draft) -> int:
     trainer, model = draft.settings.trainer, draft.settings.model
     ranks = model.tensor_model_parallel_size * model.pipeline_model_parallel_size
     return max(1, trainer.devices * trainer.num_nodes // ranks)
-
-
-# The learning rate
-
-
-def _learning_rate(stored: DictConfig, draft: Draft) -> Choice:
-    """Return the default learning rate for the model's size and the kind of training.
-
-    Smaller models and new LoRA adapters need larger steps. Training on a model's own samples is unstable at 5e-5.
-    """
-    hidden_size, num_mlps = stored.hidden_size, stored.get("num_moe_experts") or 1
-    num_parameters = stored.num_layers * hidden_size * (4 * hidden_size + 3 * stored.ffn_hidden_size * num_mlps)
-    if num_parameters < 5e8:
-        rate, size = (5e-5, "SFT below 0.5") if _has_responses(draft) else (2e-5, "a model below 0.5")
-        if classification.is_classification(draft):
-            rate, size = 5e-5, "a classifier below 0.5"
-    else:
-        rate, size = (1e-5, "a model of 0.5 to 4") if num_parameters < 4e9 else (2e-6, "a model above 4")
-    reason = f"{rate:g} for {size} billion parameters in its layers"
-    if has_adapters(draft.settings.model) and draft["model.peft.restore_from_path"] is None:
-        return Choice(_LR, float(f"{10 * rate:.0e}"), f"{reason}, x 10 for new LoRA adapters")
-    return Choice(_LR, rate, reason)
-
-
-def scaled_learning_rate(draft: Draft, stored: Mapping | None) -> Iterator[Choice]:
-    """Yield the learning rate scaled with the square root of the prompts per optimizer step, unless the user set it.
-
-    The scaling is relative to the default batch size of a large dataset or, when a run resumes, to the batch size in
-    the checkpoint's `stored` settings. Nothing is yielded if the run has that batch size.
-    """
-    model = draft.settings.model
-    before = _prompts_per_update(draft) if stored is None else stored[_ROWS] / stored["model.rs.top_n_rollouts"]
-    now = model.global_batch_size / model.rs.top_n_rollouts
-    if now != before and not draft.is_given(_LR):
-        reason = draft.origins[_LR][1] if stored is None else f"{model.optim.lr:g} in the resumed run"
-        yield Choice(
-            _LR,
-            float(f"{model.optim.lr * math.sqrt(now / before):.0e}"),
-            f"{reason}, x sqrt({now:g} / {before:g}) for {now:g} prompts per update, rounded to one digit",
-            Origin.AUTOMATIC if stored is None else Origin.RESUMED,
-        )
 
 
 # The machine
@@ -314,6 +273,14 @@ def _for_prompts(data: Data, draft: Draft, earlier: DictConfig | None) -> Iterat
     else:
         reason = "--sft-epochs" if data.sft_epochs else "no --sft-epochs"
         yield Choice(SFT_STEPS, data.sft_epochs * steps_per_epoch, reason, Origin.DERIVED)
+    yield _warm_up_batch_size(draft)
+
+
+def _warm_up_batch_size(draft: Draft) -> Choice:
+    if classification.is_classification(draft) or draft.settings.model.rs.loss_normalization != "global_batch":
+        return Choice(SFT_BATCH_SIZE, None, "the warm-up has the run's batches")
+    size = max(classification.PROMPTS_PER_UPDATE, _num_replicas(draft))
+    return Choice(SFT_BATCH_SIZE, size, "a warm-up needs many updates more than it needs large ones")
 
 
 def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
@@ -374,8 +341,19 @@ def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
     if 2 * size < min(_MOST_AT_A_TIME, per_replica):
         size = _MOST_AT_A_TIME
     yield Choice("model.rs.val_rollout_micro_batch_size", size, reason)
+    yield _greedy_validation(draft)
     yield Choice("trainer.rs.best_can_resume", False, "a run resumes from its last checkpoint")
     yield Choice("model.rs.num_val_samples", -(-per_replica // size) * size * num_replicas, reason)
+
+
+def _greedy_validation(draft: Draft) -> Choice:
+    key, environment = "trainer.rs.val_greedy", draft.settings.model.rs.environment
+    targets = [each.target for each in reward_sources(draft.values).values()]
+    if environment.target or environment.tools or any(map(may_be_paid_for, targets)):
+        return Choice(key, False, "calls of a judge, a server or a tool may be paid for")
+    if any(map(is_majority_vote, targets)):
+        return Choice(key, False, "a single response always wins its vote")
+    return Choice(key, True, "clients often decode greedily")
 
 
 def _affordable_validation(draft: Draft) -> int:
@@ -411,7 +389,7 @@ def _num_held_out(paths: Sequence[str], draft: Draft) -> int:
 # Steps and batches
 
 
-def _prompts_per_update(draft: Draft) -> int:
+def prompts_per_update(draft: Draft) -> int:
     """Return the default number of prompts per optimizer update, over all replicas, for a large dataset.
 
     If fewer than 8 responses per prompt may be sampled, there are more prompts, so that an update has as many
@@ -435,11 +413,11 @@ def _num_updates(num_prompts: int, draft: Draft) -> int:
     has_small_budget = (rs.max_rollouts_per_prompt or math.inf) <= _PER_PROMPT
     if draft.settings.trainer.accelerator != "gpu" or not has_small_budget or has_sizes or has_tools:
         return 1
-    return max(1, min(_MOST_UPDATES, num_prompts // (_FEWEST_STEPS_PER_EPOCH * _prompts_per_update(draft))))
+    return max(1, min(_MOST_UPDATES, num_prompts // (_FEWEST_STEPS_PER_EPOCH * prompts_per_update(draft))))
 
 
 def _for_steps(num_prompts: int, draft: Draft, updates: int, are_updates_given: bool) -> Iterator[Choice]:
-    unit, most = _num_replicas(draft) * updates, _prompts_per_update(draft) * updates
+    unit, most = _num_replicas(draft) * updates, prompts_per_update(draft) * updates
     if updates > 1 and num_prompts < unit:
         raise ConfigError(f"--updates {updates} needs {unit} training prompts, but there are {num_prompts}; lower it")
     num_steps, origin = -(-num_prompts // most), Origin.DERIVED if are_updates_given else Origin.AUTOMATIC

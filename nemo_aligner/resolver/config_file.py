@@ -8,7 +8,16 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Draft, Origin
-from nemo_aligner.configuration.flags import DECLARED, MAX_EPOCHS, MAX_STEPS, SAMPLING_PLAN, SPLIT, Flags
+from nemo_aligner.configuration.flags import (
+    DECLARED,
+    LR,
+    MAX_EPOCHS,
+    MAX_STEPS,
+    RELATIVE_LR,
+    SAMPLING_PLAN,
+    SPLIT,
+    Flags,
+)
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.literal_text import escaped
 from nemo_aligner.log import log
@@ -86,7 +95,7 @@ def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:
         yield from ("model.rs.accept", *SAMPLING_PLAN, "model.rs.num_val_rollouts_per_prompt", ACCEPTED_ANSWERS)
         yield from ("model.rs.reward.num_workers", "model.rs.reward.sees", "model.rs.reward.weight")
     if flags.given & {"lora", "lora_rank"} and value_at(content, "model.peft.peft_scheme") not in (None, "lora"):
-        yield from ("model.peft.lora_tuning.target_modules", "model.optim.lr", "model.optim.name")
+        yield from ("model.peft.lora_tuning.target_modules", LR, RELATIVE_LR, "model.optim.name")
     if flags.temperature == 0 or flags.kl_penalty:
         yield from SAMPLING_PLAN
 

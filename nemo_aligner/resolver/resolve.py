@@ -19,6 +19,7 @@ from nemo_aligner.memory.plan import training_problem
 from nemo_aligner.memory.sizing import RANK, SCHEME, TARGETS, Sizing
 from nemo_aligner.resolver import automatic
 from nemo_aligner.resolver.config_file import as_yaml
+from nemo_aligner.resolver.learning_rate import learning_rates
 from nemo_aligner.resolver.stored_run import KIND_OF_RUN
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
@@ -66,13 +67,14 @@ class Resolution:
         return as_yaml(draft)
 
 
-def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
+def resolve(request: TrainRequest, stored: DictConfig, rms: float | None = None) -> Resolution:
     """Return all settings of a training run: the user's, completed from the resumed run and by automatic choices.
 
-    Neither the request nor any file is changed. `stored` is the config of the model to start from.
+    Neither the request nor any file is changed. `stored` is the config of the model to start from, and `rms` its
+    `weight_rms`, if that is known.
 
     The checkpoint's values outrank automatic ones. The batch sizes, the learning rate and the number of epochs depend
-    on the checkpoint, so they are chosen again afterwards.
+    on the checkpoint, so they are chosen afterwards.
 
     Raises:
         ConfigError: one line with the flag, key or file and the fix.
@@ -92,7 +94,7 @@ def resolve(request: TrainRequest, stored: DictConfig) -> Resolution:
     draft.refit(automatic.for_spare_memory(stored, draft, earlier))
     checkpoint = newest_complete_checkpoint(folder / "checkpoints", settles=False)
     state = {} if checkpoint is None else read_run_state(checkpoint)
-    draft.refit(automatic.scaled_learning_rate(draft, state.get("settings")))
+    draft.refit(learning_rates(draft, rms, state.get("settings")))
     if data.sft_epochs and draft.settings.model.rs.sft_steps == 0:
         raise ConfigError(f"{folder} holds a run that started without --sft-epochs; give another --run")
     draft.refit(automatic.for_epochs(draft, state))

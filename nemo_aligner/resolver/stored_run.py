@@ -30,7 +30,7 @@ from nemo_aligner.models.restore import load_checkpoint_model_config, override_m
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, logged_validations
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
-from nemo_aligner.report.run_files import PAGE, read_rollouts
+from nemo_aligner.report.run_files import PAGE, VALIDATIONS, read_rollouts
 from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rewards.names import short_name
@@ -101,7 +101,9 @@ class StoredRun:
         self.step: int = state.get("step", 0)
         self._num_rs_steps, loop = self.step - cfg.model.rs.sft_steps, cfg.trainer.rs
         self._has_all_steps = 0 < loop.max_steps <= self._num_rs_steps
-        self.has_validation_left = any(folder.glob(f"rollouts/unscored_val_step{self.step}_*"))
+        self.has_validation_left = any(
+            any(folder.glob(f"rollouts/unscored_{split}_step{self.step}_*")) for split in VALIDATIONS
+        )
         has_ended = bool(state) and (self._has_all_steps or state["epoch"] >= loop.max_epochs)
         self._has_stopped_early = not has_ended and self._num_rs_steps > 0 and self._meets_stop_condition()
         has_ended |= self._has_stopped_early

@@ -125,12 +125,17 @@ def is_judge(target: str | None) -> bool:
     return target in ("judge", GRADERS["judge"])
 
 
-def calls_a_model(target: str | None) -> bool:
-    """Return whether the reward is an LLM judge, a reward model or a server.
+def may_be_paid_for(target: str | None) -> bool:
+    """Return whether the reward is an LLM judge or a server.
 
     An empty `target` counts as a server, since a config has no target for one.
     """
-    return not target or is_judge(target) or full_target(target) in (_LOCATED["classifier"][0], _LOCATED["server"][0])
+    return not target or is_judge(target) or full_target(target) == _LOCATED["server"][0]
+
+
+def calls_a_model(target: str | None) -> bool:
+    """Return whether the reward is a local reward model, or `may_be_paid_for`."""
+    return may_be_paid_for(target) or full_target(str(target)) == _LOCATED["classifier"][0]
 
 
 def is_majority_vote(target: str | None) -> bool:

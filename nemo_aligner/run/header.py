@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.algorithms.progress import count_validated
+from nemo_aligner.algorithms.progress import count_updates, count_validated
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.response_format import instruction_for
 from nemo_aligner.chat.template import may_reason
@@ -37,10 +37,13 @@ from nemo_aligner.words import counted, step_name
 SCHEMA_FILE = "response_format.txt"  # in a run's folder: the end of the system message, which inference needs too
 
 
-def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_dir: Path) -> None:
+def show_header(
+    config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_dir: Path, rate_reason: str = ""
+) -> None:
     """Print the run's header: its model, data, reward, method and an example. Collective over all ranks.
 
     If the run has a response format, rank 0 also writes its instruction to `SCHEMA_FILE` in `log_dir`.
+    `rate_reason` is as for `method_lines`.
     """
     settings, sizing, model = config.settings, Sizing.of(config.values), trainer.model
     example, given = None, trainer.given_responses if trainer.is_supervised else None
@@ -57,7 +60,7 @@ def show_header(config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_
         *(f"read as    {understood}" for understood in data_in_words(config.values.model.data)),
         *label_lines(config, reasons),
         *reward(reasons, most_responses(config, max(0, trainer.max_steps - trainer.step))),
-        *method_lines(settings, selector),
+        *method_lines(settings, selector, rate_reason),
         f"folder     {log_dir} (full log, responses, checkpoints)",
     ]:
         note(line)
@@ -133,24 +136,28 @@ def most_responses(config: RunConfig, num_steps: int) -> int:
     per_prompt = 0 if config.settings.model.data.data_impl == "rollouts" else rs.num_rollouts_per_prompt
     per_step = rs.num_rollout_samples * (rs.max_rollouts_per_prompt or per_prompt) * (1 + rs.retry.rounds)
     num_validations = 2 + num_steps // interval if interval > 0 else 0
-    return num_steps * per_step + num_validations * rs.num_val_samples * rs.num_val_rollouts_per_prompt
+    num_greedy = 2 if num_validations and config.settings.trainer.rs.val_greedy else 0
+    return num_steps * per_step + (num_validations * rs.num_val_rollouts_per_prompt + num_greedy) * rs.num_val_samples
 
 
-def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator[str]:
+def method_lines(settings: RunSettings, selector: str | None = None, rate_reason: str = "") -> Iterator[str]:
     """Yield the lines of the run's printed header on what each step samples and trains on, and on the optimizer.
 
     `selector` describes a custom selection of responses, which replaces the selection in the settings.
+    `rate_reason` says how the learning rate was chosen.
     """
     rs, has_responses = settings.model.rs, settings.model.data.data_impl == "rollouts"
+    sizes = rs.num_rollout_samples, rs.top_n_rollouts, settings.model.global_batch_size
     if rs.sft_steps:
-        steps = counted(rs.sft_steps, "step")
+        steps, each = counted(rs.sft_steps, "step"), count_updates(*sizes, rs.sft_batch_size)
+        steps += f" ({rs.sft_steps * each:,} optimizer updates)" if each > 1 else ""
         yield f"warm-up    {steps} of SFT on the reference answers, before step 1; --sft-epochs changes that"
     if tools := [*filter(None, [rs.environment.target]), *(rs.environment.tools or ())]:
         yield f"tools      {', '.join(tools)}; up to {counted(rs.environment.max_turns, 'turn')}"
     number = counted(rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt, "response")
     responses = f"x {'up to ' if rs.max_rollouts_per_prompt else ''}{number} of up to "
     responses += counted(rs.length_params.max_length, "token") + (" per turn" if tools else "")
-    updates = rs.num_rollout_samples * rs.top_n_rollouts // settings.model.global_batch_size
+    updates = count_updates(*sizes)
     yield (
         f"each step  {counted(rs.num_rollout_samples, 'prompt')} "
         f"{'with the responses from the data (SFT)' if has_responses else responses}"
@@ -160,8 +167,12 @@ def method_lines(settings: RunSettings, selector: str | None = None) -> Iterator
         most = (rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt) * (1 + rs.retry.rounds)
         yield f"retries    up to {most} responses to an unsolved prompt, if its responses are short"
     yield f"trains on  {selector or _selection_in_words(settings, has_responses)}"
-    of_warm_up = ", also in the warm-up" if rs.sft_steps else ""
-    yield f"optimizer  {settings.model.optim.name}, learning rate {settings.model.optim.lr:g}{of_warm_up}"
+    rate = f"{settings.model.optim.lr:g}"
+    if rs.sft_steps:
+        rate += ", also in the warm-up" if rs.sft_lr is None else f", but {rs.sft_lr:g} in the warm-up"
+    yield f"optimizer  {settings.model.optim.name}, learning rate {rate}"
+    if rate_reason:
+        yield f"{INDENT}{settings.model.optim.lr:g} is {rate_reason}"
 
 
 def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:

@@ -30,6 +30,7 @@ from nemo_aligner.report.best_step import (
 )
 from nemo_aligner.report.confusion import labels_in_words
 from nemo_aligner.report.evaluation import typical_examples
+from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
 from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.report.validation_loss import best_step, losses_in_words, read_losses, reasons_to_continue_sft
@@ -57,7 +58,12 @@ def show_results(
     export = [] if output is None else ["--output", str(output), *["--with-prompt"] * with_prompt]
     for paragraph in (
         [*typical_examples(heldout)],
-        [*changes_in_words(heldout, num_sft_steps), *warm_up_in_words(heldout, num_sft_steps), *best],
+        [
+            *changes_in_words(heldout, num_sft_steps),
+            *finished_in_words(heldout),
+            *warm_up_in_words(heldout, num_sft_steps),
+            *best,
+        ],
         labels_in_words(before_and_after(heldout)),
         losses_in_words(losses),
         [
@@ -81,9 +87,11 @@ def _advice(
     num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
     progress = heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps
     more_sft = []
-    if reason := reason_for_more_sft(*progress):
+    worse = worse_when_finished(log_dir, heldout)
+    if not worse and (reason := reason_for_more_sft(*progress)):
         command = _how_to_continue(settings, trainer, log_dir, export, adds_sft=True)
         more_sft = [f"continue   more SFT may help: {reason}", INDENT + command]
+    yield from worse
     if trainer.has_updated is False:
         cause = trainer.monitor.selection.cause or "an override left no token in the loss"
         yield f"caution    these steps did not change the model: {cause}"
@@ -93,7 +101,7 @@ def _advice(
         yield "caution    the responses degenerated while the reward rose; read some before you use this model"
     elif trainer.monitor.selection.is_stuck_on_lowest:
         yield "caution    the last steps trained on responses with the lowest reward; see the warning above"
-    elif trainer.monitor.held_out.reason_to_stop() is None:
+    elif not worse and trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"
         if more_sft:

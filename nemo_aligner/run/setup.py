@@ -15,7 +15,7 @@ from pytorch_lightning.trainer import call
 from pytorch_lightning.trainer.states import TrainerFn
 from pytorch_lightning.trainer.trainer import Trainer
 
-from nemo_aligner.algorithms.progress import data_position
+from nemo_aligner.algorithms.progress import count_updates, data_position
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.checkpoint.background_save import BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS
@@ -189,10 +189,12 @@ def _fit_schedule(ptl_trainer: Trainer, model_cfg: DictConfig, train_ds, resumed
     done = resumed_state or dict.fromkeys(COUNTERS, 0)
     position, _ = data_position(done, num_prompts, num_per_step)
     rs_steps = num_prompts // num_per_step * ptl_trainer.max_epochs - position // num_per_step
+    rs = RSSettings.view(model_cfg.rs)
     if ptl_trainer.max_steps >= 0:
-        num_sft_steps = RSSettings.view(model_cfg.rs).sft_steps
-        rs_steps = min(rs_steps, num_sft_steps + ptl_trainer.max_steps - done["step"])
-    num_steps = max(0, rs_steps) * num_per_step * model_cfg.rs.top_n_rollouts // model_cfg.global_batch_size
+        rs_steps = min(rs_steps, rs.sft_steps + ptl_trainer.max_steps - done["step"])
+    num_steps = max(0, rs_steps) * num_per_step * rs.top_n_rollouts // model_cfg.global_batch_size
+    updates = functools.partial(count_updates, num_per_step, rs.top_n_rollouts, model_cfg.global_batch_size)
+    num_steps += max(0, min(rs_steps, rs.sft_steps - done["step"])) * (updates(rs.sft_batch_size) - updates())
     fit_schedule_to_run(sched, max(1, done["rs_optimization_step"] + num_steps), done.get("settings", {}))
     # NeMo prefers the limit of Lightning's loop, which does not run here and whose limit counts RS steps.
     ptl_trainer.fit_loop.epoch_loop.max_steps = sched.max_steps

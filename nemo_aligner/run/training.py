@@ -104,6 +104,11 @@ class Supervisor:
         """Return whether the chat template of the export at `output` should add the training prompt."""
         return False
 
+    @property
+    def rate_reason(self) -> str:
+        """Return how the caller has chosen the learning rate, for the header; empty if it has not."""
+        return ""
+
     def lock(self, log_dir: Path) -> None:
         hold_log_dir(log_dir)
 
@@ -300,7 +305,7 @@ def _set_up(
             warn_of_left_out(cfg.model.data, model.tokenizer)
             warn_of_long_answers(cfg.model.data, model.tokenizer, config.settings.model.rs.length_params.max_length)
             warn_of_untrained_parts(cfg.model, model.tokenizer)
-    show_header(config, reward_lines, rs_trainer, log_dir)
+    show_header(config, reward_lines, rs_trainer, log_dir, supervisor.rate_reason)
     return rs_trainer, log_dir
 
 

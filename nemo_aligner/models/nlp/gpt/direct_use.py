@@ -12,6 +12,7 @@ from nemo_aligner.chat.reasoning import THINK
 from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
 from nemo_aligner.generation.targets import Targets
@@ -19,6 +20,7 @@ from nemo_aligner.log import warn_once
 from nemo_aligner.models.nlp.gpt.direct_settings import UNUSED_PARAMS
 from nemo_aligner.rewards.texts import text_columns, with_reasoning
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.weight_scale import USUAL_RMS, coarse, weight_rms
 
 
 def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordForm = AS_IT_IS) -> list[Prompt]:
@@ -67,6 +69,11 @@ def _with_one_tag(text: str) -> str:
     This happens when a caller prepends "<think>" to a result of `respond` that already begins with it.
     """
     return text.lstrip().removeprefix(THINK.open.strip()).lstrip() if THINK.opens_twice(text) else text
+
+
+def rms_of_weights(parameters: Mapping[str, torch.Tensor]) -> float:
+    """Return the lowest `weight_rms` of any rank's parameters, so that all ranks get one rate. Collective."""
+    return coarse(over_ranks("MIN", weight_rms(parameters, parameters.__getitem__) or USUAL_RMS))
 
 
 def check_sampling(changes: Mapping[str, object], configured: Mapping, max_length: int, min_length: int) -> None:

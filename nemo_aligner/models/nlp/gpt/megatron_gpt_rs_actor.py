@@ -402,7 +402,13 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             self.finish_inference()
 
     def learn(
-        self, prompts: Iterable, responses: Iterable[str], lr: float | None = None, max_norm: float = 1.0
+        self,
+        prompts: Iterable,
+        responses: Iterable[str],
+        lr: float | None = None,
+        max_norm: float = 1.0,
+        *,
+        relative_lr: float | None = None,
     ) -> float:
         """Take one optimizer step on a response to each prompt, and return the loss before it. Collective.
 
@@ -410,10 +416,16 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             responses: texts, with any reasoning in a `<think>` block; each replica passes its own.
             lr: the learning rate; None keeps the last one, at first `optim.lr`.
             max_norm: the gradient is clipped to this norm.
+            relative_lr: in place of `lr`, the rate as a multiple of the weights' RMS; `megatron-rs train` uses 1e-4.
 
         Raises:
-            ValueError, ConfigError: if `micro_batch_size` does not divide the batch; if the chat template refuses it.
+            ValueError: if `micro_batch_size` does not divide the batch, or both rates are given.
+            ConfigError: if the chat template refuses the batch.
         """
+        if relative_lr is not None:
+            if lr is not None:
+                raise ValueError("lr and relative_lr both set the learning rate; give one of them")
+            lr = relative_lr * self._weight_rms
         size, num_replicas = self.cfg.micro_batch_size, parallel_state.get_data_parallel_world_size()
         batch = direct_use.training_batch(prompts, responses, self.tokenizer, self.direct_settings.form, size)
         if self._optimizer is None:
@@ -427,6 +439,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         loss_before, _, _ = optimizer_step(self, self._optimizer, batch, max_norm)
         self.finish_training()
         return loss_before
+
+    @functools.cached_property
+    def _weight_rms(self) -> float:
+        return direct_use.rms_of_weights(dict(self.named_parameters()))
 
     # NeMo's hooks and callbacks
 
