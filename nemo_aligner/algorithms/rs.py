@@ -14,6 +14,7 @@ import torch
 from megatron.core import parallel_state
 from torch.utils.data import DataLoader
 
+from nemo_aligner.algorithms.greedy_validation import GreedyValidation
 from nemo_aligner.algorithms.kl_penalty import set_log_ratios
 from nemo_aligner.algorithms.optimizer_batches import (
     Batches,
@@ -160,16 +161,9 @@ class RSTrainer(Position):
         self.has_updated: bool | None = None  # whether this start has changed the weights; None before its first step
         self._step_state = StepState()
         self._is_in_inference = False
-        self._validator = Validator(
-            self,
-            model,
-            optimizer,
-            self.rollout_phase,
-            self.recovery.unscored,
-            self.monitor,
-            self.timer,
-            self._inference,
-        )
+        phase, unscored = self.rollout_phase, self.recovery.unscored
+        greedy = GreedyValidation(self, model, phase, unscored, self.monitor, self._inference)
+        self._validator = Validator(self, model, optimizer, phase, unscored, self.monitor, self.timer, greedy)
         self._check_sizes()
 
     def _check_sizes(self) -> None:

@@ -1,12 +1,12 @@
 """Validation: sampling or measuring the validation set, logging the result, and early stopping."""
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
+from nemo_aligner.algorithms.greedy_validation import GreedyValidation
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.prompt_batches import read_prompts
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
@@ -16,7 +16,6 @@ from nemo_aligner.log import note
 from nemo_aligner.monitoring.measurement import Measurement, measure_validation
 from nemo_aligner.monitoring.monitor import Monitor
 from nemo_aligner.monitoring.step_clock import StepClock, timed
-from nemo_aligner.report.run_files import GREEDY
 from nemo_aligner.rollout import Prompt
 from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.phase import RolloutPhase
@@ -27,7 +26,7 @@ from nemo_aligner.sampling.selection import Acceptance
 class Validator:
     """The parts of a validation that surround the trainer's `run_validation`, which a subclass may override.
 
-    Its methods are collective over the job. `inference` is a context manager in which the model can sample.
+    Its methods are collective over the job.
     """
 
     position: Position
@@ -37,7 +36,7 @@ class Validator:
     unscored: UnscoredRollouts
     monitor: Monitor
     timer: StepClock
-    inference: Callable[[], AbstractContextManager[None]]
+    greedy: GreedyValidation
     _logs_later: bool = False
     _sampled: list[list[Prompt]] | None = None  # the prompts of the latest validation, unless it was greedy itself
 
@@ -54,18 +53,8 @@ class Validator:
             self._log(run_validation())
         finally:
             self._logs_later = False
-        position = self.position
-        if self._sampled and position.loop_settings.val_greedy and not 0 < position.step < position.max_steps:
-            self._validate_greedily(self._sampled)
-
-    def _validate_greedily(self, batches: list[list[Prompt]]) -> None:
-        """Log the scored greedy response to each prompt. Neither the metrics nor early stopping depend on them."""
-        step, model, rollout_log = self.position.step, self.model, self.monitor.rollout_log
-        self.monitor.progress.begin("greedy validation")
-        store = StepStore(rollout_log, self.unscored, GREEDY, step)
-        with torch.no_grad(), self.inference(), model.sampling_by({**model.val_sampling_params, "use_greedy": True}):
-            rollouts = self.phase.run(batches, Budget(1), store, self.position.step_for_rewards)
-        rollout_log.write(GREEDY, step, rollouts)
+        if self._sampled:
+            self.greedy.run(self._sampled)
 
     def begin(self) -> None:
         """Show in the progress display that a validation has begun.

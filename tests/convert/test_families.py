@@ -4,6 +4,8 @@ The engine generates, and fused layers train: nothing falls back to a slower pat
 """
 
 import json
+import re
+from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,6 +25,7 @@ from transformers import (
 )
 from transformers.models.phi3.modeling_phi3 import Phi3RotaryEmbedding
 
+from nemo_aligner import weight_scale
 from nemo_aligner.convert.config_values import GLOBAL_HEAD_KEYS, ROPE_KEYS, flat_values
 from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.families import FAMILIES
@@ -30,6 +33,7 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.weights import unsupported_by_engine
+from nemo_aligner.loading.model_scale import rms_of_model
 from tests.support.families import (
     IMAGES,
     LLAMA_3_SCALING,
@@ -67,6 +71,20 @@ def test_the_documentation_lists_the_families():
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
     monkeypatch.setattr(attend, "MOST_SCORES", 4 * 64 * 9)  # of attention with a soft cap
+
+
+def test_the_recorded_weight_rms_is_that_of_the_layers_in_transformers(converted, monkeypatch):
+    folder, reference, actor = converted
+    recorded = actor.cfg.weight_rms
+    monkeypatch.setattr(weight_scale, "coarse", float)
+    squares = defaultdict(list)
+    for name, weight in reference.named_parameters():
+        if (layer := re.search(r"\.(?:layers|h)\.(\d+)\.", name)) and weight.dim() > 1 and "bias" not in name:
+            squares[layer[1]].append(weight.detach().flatten().square())
+    of_layers = [torch.cat(each).mean().sqrt().item() for each in squares.values()]
+    measured = rms_of_model(folder / "hf")
+    assert any(measured == pytest.approx(rms, rel=1e-4) for rms in of_layers)
+    assert recorded == pytest.approx(measured, rel=0.25)
 
 
 def test_all_families_are_covered():

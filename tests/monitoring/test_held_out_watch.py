@@ -70,22 +70,20 @@ def test_the_best_checkpoint_is_that_of_the_metric_that_the_run_ranks_by(tmp_pat
         ({"finished": 1.0}, 1, "a learning rate that is too high (model.optim.lr=1e-05)"),
     ],
 )
-def test_a_run_that_gets_worse_says_so_once_with_the_likely_cause(log_lines, last, num_passes, cause):
+def test_a_run_that_gets_worse_says_so_once_with_the_likely_cause(last, num_passes, cause):
     watch = HeldOutWatch()
     good, worse = rollouts(1.0, 0.9, 0.8, 0.9), rollouts(0.5, 0.5, 0.3, 0.4)
     watch.look(Validation(2, good, finished=1.0, entropy=1.0), 0.5, 1e-5)
-    watch.look(Validation(4, rollouts(0.9, 1.0, 0.7, 0.8), finished=1.0, entropy=1.0), 0.5, 1e-5)
-    assert log_lines == []  # -0.05 ± 0.05
-    for step in (6, 8):
-        watch.look(Validation(step, worse, **last), num_passes, 1e-5)
-    (line,) = log_lines
+    alike = rollouts(0.9, 1.0, 0.7, 0.8)  # -0.05 ± 0.05
+    assert watch.look(Validation(4, alike, finished=1.0, entropy=1.0), 0.5, 1e-5) is None
+    line, again = (watch.look(Validation(step, worse, **last), num_passes, 1e-5) for step in (6, 8))
+    assert again is None
     assert line.startswith(
         "the model has become worse since step 2: reward -0.475 ± 0.025 for the same validation prompts"
     )
     assert cause in line
     watch.look(Validation(10, rollouts(1.0, 1.0, 1.0, 1.0), finished=1.0), num_passes, 1e-5)
-    watch.look(Validation(12, worse, finished=1.0), num_passes, 1e-5)
-    assert len(log_lines) == 2 and "worse since step 10" in log_lines[1]
+    assert "worse since step 10" in watch.look(Validation(12, worse, finished=1.0), num_passes, 1e-5)
 
 
 def test_a_run_may_end_once_it_is_good_enough_or_no_longer_gets_better():

@@ -106,13 +106,12 @@ def step(reward, repeated=0.1, length=20):
         (step(1, length=3), step(4, 0.65, length=3), None),  # labels
     ],
 )
-def test_hacking_is_noticed_across_a_restart(tmp_path, log_lines, first, later, said):
+def test_hacking_is_noticed_across_a_restart(tmp_path, first, later, said):
     TextWatch(tmp_path, "stop").look(0, first)
     resumed = TextWatch(tmp_path, "stop")
-    for number in (5, 6):
-        resumed.look(number, later)
-    assert resumed.suspects_hacking == (said is not None) == len(log_lines)
-    assert said is None or said in log_lines[0]
+    warnings = [line for number in (5, 6) if (line := resumed.look(number, later))]
+    assert resumed.suspects_hacking == (said is not None) == len(warnings)
+    assert said is None or said in warnings[0]
 
 
 def test_a_damaged_record_of_the_first_step_is_replaced_with_a_warning(tmp_path, log_lines):

@@ -174,12 +174,12 @@ FIRST = {"global_rewards": 0.2, "global_rewards_stderr": 0.05, "entropy": 1.2, "
         ({"global_rewards": 0.0}, None),  # harder prompts
     ],
 )
-def test_a_collapse_is_said_once(later, said, caplog):
+def test_a_collapse_is_said_once(later, said):
     watch, rewards = HealthWatch(), pd.Series([0.0, 1.0])
-    for step, metrics in enumerate((FIRST, {**FIRST, **later}, {**FIRST, **later}), start=7):
-        watch.look(step, metrics, rewards)
-    assert len([line for line in caplog.messages if "collapsed" in line]) == (said is not None)
-    assert said is None or said in caplog.messages[-1]
+    steps = enumerate((FIRST, {**FIRST, **later}, {**FIRST, **later}), start=7)
+    warnings = [line for step, metrics in steps if (line := watch.look(step, metrics, rewards))]
+    assert len(warnings) == (said is not None)
+    assert said is None or ("collapsed" in warnings[0] and said in warnings[0])
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ from nemo_aligner.configuration.draft import Choice
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.resolver import automatic as train_settings
-from nemo_aligner.resolver.automatic import Data, choices, for_epochs, refitted_batches, scaled_learning_rate
+from nemo_aligner.resolver.automatic import Data, choices, for_epochs, refitted_batches
+from nemo_aligner.resolver.learning_rate import learning_rates
 from tests.support.resolving import draft_of, values_of
 
 MODEL = OmegaConf.create(
@@ -32,7 +33,7 @@ def chosen(tmp_path, monkeypatch):
         draft = draft_of(cfg, given)
         draft.choose(choices(MODEL, data, draft))
         draft.refit(for_epochs(draft, {}))
-        draft.refit(scaled_learning_rate(draft, None))
+        draft.refit(learning_rates(draft, 0.2, None))
         return cfg
 
     return choose
@@ -79,40 +80,6 @@ def test_responses_to_learn_from_can_be_measured_on_prompts(chosen):
 def test_passes_over_the_answers_come_before_the_steps_of_a_run(chosen):
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"], sft_epochs=3), "model.rs.num_rollout_samples=8")
     assert (cfg.model.rs.sft_steps, cfg.trainer.rs.max_steps, cfg.trainer.rs.max_epochs) == (15, 20, 7)
-
-
-@pytest.mark.parametrize(
-    ("settings", "rate"),
-    [
-        (["model.rs.num_rollout_samples=16"], 2e-5),
-        (["model.rs.num_rollout_samples=4"], 1e-5),  # half of it
-        (["model.rs.num_rollout_samples=16", "model.rs.top_n_rollouts=2"], 2e-5),  # of as many prompts
-        (["model.rs.num_rollout_samples=4", "model.optim.lr=3e-5"], 3e-5),
-    ],
-)
-def test_the_learning_rate_follows_the_number_of_prompts(chosen, settings, rate):
-    assert chosen(Data(["train.jsonl"], ["val.jsonl"]), *settings).model.optim.lr == rate
-
-
-def test_a_resumed_run_keeps_its_rate_for_as_many_prompts():
-    cfg = OmegaConf.create(
-        {
-            "trainer": {"accelerator": "cpu", "devices": 1, "num_nodes": 1},
-            "model": {
-                "optim": {"lr": 1e-5}, "global_batch_size": 8,
-                "rs": {"top_n_rollouts": 1, "max_rollouts_per_prompt": None},
-                "tensor_model_parallel_size": 1, "pipeline_model_parallel_size": 1,
-            },
-        }
-    )  # fmt: skip
-    draft_of(cfg).refit(
-        scaled_learning_rate(draft_of(cfg), {"model.global_batch_size": 8, "model.rs.top_n_rollouts": 1})
-    )
-    assert cfg.model.optim.lr == 1e-5
-    draft_of(cfg).refit(
-        scaled_learning_rate(draft_of(cfg), {"model.global_batch_size": 2, "model.rs.top_n_rollouts": 1})
-    )
-    assert cfg.model.optim.lr == 2e-5
 
 
 @pytest.mark.parametrize(

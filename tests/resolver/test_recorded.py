@@ -54,14 +54,6 @@ def test_a_command_line_resolves_as_recorded(invoke, tiny_nemo, flags):  # noqa:
     assert all(key in expected for key in found if key.startswith("automatic "))
 
 
-def test_a_dry_run_says_where_the_learning_rate_comes_from(invoke, tiny_nemo):  # noqa: F811
-    command = "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "mine.py:length", "--dry-run"
-    assert "#   model.optim.lr: command line (--lr)\n" in invoke(*command, "--lr", "0.1").stdout
-    printed = invoke(*command, "--lora", "--batch-size", "4").stdout
-    assert yaml.safe_load(printed)["model"]["optim"]["lr"] == 1e-4
-    assert "(2e-05 for a model below 0.5 billion" in printed and "x 10 for new LoRA adapters, x sqrt(4 / 16)" in printed
-
-
 def test_a_saved_config_keeps_its_retries_unless_a_flag_outdates_them(invoke, tiny_nemo):  # noqa: F811
     def rounds(*flags) -> int:
         printed = invoke("train", "--config", "saved.yaml", *flags, "--dry-run").stdout
