@@ -51,7 +51,7 @@ quickstart: $(INSTALLED)
 	$(BIN)/megatron-rs train $(MODEL) \
 	    --prompts examples/orders/train.jsonl --validation examples/orders/validation.jsonl \
 	    --reward examples/orders/reward.py:is_right --keep 1 --max-length 32 \
-	    --batch-size 16 --max-steps 8 --lr 5e-5 --seed $(SEED) --run $(RUN) \
+	    --batch-size 16 --max-steps 8 --relative-lr 2.5e-4 --seed $(SEED) --run $(RUN) \
 	    --output $(RUN)/trained --with-prompt
 	$(BIN)/python examples/orders/ask.py $(RUN)/trained
 

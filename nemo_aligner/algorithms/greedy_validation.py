@@ -10,6 +10,8 @@ import torch
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
 from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.errors import RewardError
+from nemo_aligner.log import log
 from nemo_aligner.monitoring.monitor import Monitor
 from nemo_aligner.report.run_files import GREEDY
 from nemo_aligner.rewards.trl import Step
@@ -37,22 +39,36 @@ class GreedyValidation:
     monitor: Monitor
     inference: Callable[[], AbstractContextManager[None]]
 
-    def run(self, batches: list[list[Prompt]]) -> None:
-        """Do what is due after a validation of this replica's prompts `batches`. Collective over the job."""
+    def run(self, batches: list[list[Prompt]] | None) -> None:
+        """Do what is due after a validation. Collective over the job.
+
+        Args:
+            batches: this replica's validation prompts; None if the validation needs no greedy counterpart.
+        """
+        step, is_over = self.position.step, self.position.step >= self.position.max_steps
+        if batches is not None and self.position.loop_settings.val_greedy and (is_over or step == 0):
+            self.monitor.progress.begin("greedy validation")
+            params = {**self.model.val_sampling_params, "use_greedy": True}
+            with torch.no_grad(), self.inference(), self.model.sampling_by(params):
+                (self._score if is_over else self._save_first_responses)(batches)
+        if step > 0:  # the journal of an interrupted pass marks this step's validation as unfinished
+            self.unscored.remove(GREEDY, step)
+        if is_over:
+            self.unscored.remove(GREEDY, 0)
+
+    def _save_first_responses(self, batches: list[list[Prompt]]) -> None:
+        without_reward = RolloutPhase(self.model, None, self.phase.sync, self.phase.say, self.phase.timer)
+        self.unscored.save(GREEDY, 0, self._roll_out(without_reward, batches, self.position.step_for_rewards))
+
+    def _score(self, batches: list[list[Prompt]]) -> None:
+        """Log both models' responses with their rewards. A failing reward must not hold up the trained model."""
         position = self.position
-        if not position.loop_settings.val_greedy or 0 < position.step < position.max_steps:
-            return
-        self.monitor.progress.begin("greedy validation")
-        params = {**self.model.val_sampling_params, "use_greedy": True}
-        with torch.no_grad(), self.inference(), self.model.sampling_by(params):
-            if position.step < position.max_steps:
-                without_reward = RolloutPhase(self.model, None, self.phase.sync, self.phase.say, self.phase.timer)
-                self.unscored.save(GREEDY, 0, self._roll_out(without_reward, batches, position.step_for_rewards))
-                return
-            first = [Step(0, position.max_steps, 0)] if position.step and self._has_first_responses(batches) else []
+        first = [Step(0, position.max_steps, 0)] if position.step and self._has_first_responses(batches) else []
+        try:
             for step in (*first, position.step_for_rewards):
                 self.monitor.rollout_log.write(GREEDY, int(step), self._roll_out(self.phase, batches, step))
-        self.unscored.remove(GREEDY, 0)  # if it did not fit this run's settings
+        except RewardError as error:  # its cause lacks the advice on resuming
+            log.warning(f"greedy scores are missing, because the reward failed on them: {error.__cause__ or error}")
 
     def _has_first_responses(self, batches: list[list[Prompt]]) -> bool:
         """Return whether the journal has all of them; the last model must not answer in the first one's place."""

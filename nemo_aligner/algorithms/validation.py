@@ -53,8 +53,7 @@ class Validator:
             self._log(run_validation())
         finally:
             self._logs_later = False
-        if self._sampled:
-            self.greedy.run(self._sampled)
+        self.greedy.run(self._sampled)
 
     def begin(self) -> None:
         """Show in the progress display that a validation has begun.

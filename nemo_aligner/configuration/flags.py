@@ -240,8 +240,8 @@ class Flags:
     )
     relative_lr: float | None = flag(
         None, "Training",
-        "Learning rate as a multiple of the RMS of the model's weights, so that a command suits other models too "
-        "(default: 1e-4 at the default batch size; more for SFT and LoRA)",
+        "In place of --lr: the learning rate as a multiple of the RMS of the model's weights, such as 1e-4, so that "
+        "a command suits other models too. It is not scaled for the batch size, SFT or LoRA",
         key=RELATIVE_LR, replaces=(LR,), min=0, metavar="NUMBER",
     )
     max_steps: int | None = flag(

@@ -127,8 +127,9 @@ class Monitor:
         """
         for split in ("sft", "train", TRAINED_ON):
             self.rollout_log.set_aside(split, step)
-        for split in (*VALIDATIONS, validation_loss.SPLIT, WARNINGS):
+        for split in (*VALIDATIONS, validation_loss.SPLIT):
             self.rollout_log.set_aside(split, step if repeats_validation else step + 1)
+        self.rollout_log.set_aside(WARNINGS, step + 1)
         self.held_out.restore(self.rollout_log)
 
     # Training steps

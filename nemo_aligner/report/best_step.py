@@ -33,9 +33,11 @@ def sft_steps_of(run: Path) -> int:
     return _settings_of(run).get("model", {}).get("rs", {}).get("sft_steps") or 0
 
 
-def learning_rate_of(run: Path) -> float | None:
-    """Return a run's learning rate; None if its folder has no settings."""
-    return _settings_of(run).get("model", {}).get("optim", {}).get("lr")
+def rate_flag_of(run: Path) -> tuple[str, float | None]:
+    """Return the flag that sets a run's learning rate, and its value, which is None if the folder has no settings."""
+    model = _settings_of(run).get("model", {})
+    relative = model.get("rs", {}).get("relative_lr")
+    return ("--relative-lr", relative) if relative else ("--lr", model.get("optim", {}).get("lr"))
 
 
 def _settings_of(run: Path) -> dict:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from nemo_aligner.report.best_step import difference, learning_rate_of
+from nemo_aligner.report.best_step import difference, rate_flag_of
 from nemo_aligner.report.scores import SURE, first_and_last, with_error
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import counted
@@ -39,8 +39,8 @@ def worse_when_finished(run: Path, heldout: pd.DataFrame) -> list[str]:
     change, error = difference(*both)
     if not change < -SURE * error:
         return []
-    rate = learning_rate_of(run)
-    lower = f"a lower rate, such as --lr {rate / _LOWER:.0e}" if rate else "a lower --lr"
+    flag, rate = rate_flag_of(run)
+    lower = f"a lower rate, such as {flag} {rate / _LOWER:.0e}" if rate else f"a lower {flag}"
     return [
         f"caution    the model has become worse on the prompts that finished both times: reward "
         f"{with_error(change, error, '+')}",

@@ -77,11 +77,11 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
 
 
 def read_warnings(run: Path) -> list[tuple[int, str]]:
-    """Return the warnings that the model is getting worse, as the terminal showed them, each after its step count."""
-    lines = (
-        line for path in run.glob(f"rollouts/{WARNINGS}_rank*.jsonl") for line in path.read_bytes().split(b"\n")[:-1]
-    )
-    return [(each["step"], each["text"]) for each in map(json.loads, lines)]
+    """Return the step and the text of each warning in the terminal that the model is getting worse."""
+    path = run / "rollouts" / f"{WARNINGS}_rank0.jsonl"
+    lines = path.read_bytes().split(b"\n")[:-1] if path.exists() else []  # a run may be writing the last one
+    distinct = dict.fromkeys(lines)  # a validation that is repeated warns again
+    return [(each["step"], each["text"]) for each in map(json.loads, distinct)]
 
 
 def with_labels(rollouts: pd.DataFrame, labels: LabelSet | None) -> pd.DataFrame:

@@ -351,6 +351,8 @@ def _greedy_validation(draft: Draft) -> Choice:
     targets = [each.target for each in reward_sources(draft.values).values()]
     if environment.target or environment.tools or any(map(may_be_paid_for, targets)):
         return Choice(key, False, "calls of a judge, a server or a tool may be paid for")
+    if not targets:
+        return Choice(key, False, "there is no reward")
     if any(map(is_majority_vote, targets)):
         return Choice(key, False, "a single response always wins its vote")
     return Choice(key, True, "clients often decode greedily")

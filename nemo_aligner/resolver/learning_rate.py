@@ -7,7 +7,6 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import LR, RELATIVE_LR, SFT_LR
 from nemo_aligner.errors import ConfigError
@@ -49,18 +48,19 @@ def learning_rates(draft: Draft, rms: float | None, stored: Mapping[str, Any] | 
     Raises:
         ConfigError: if the command line has both an absolute and a relative rate.
     """
-    model, size = draft.settings.model, _prompts_per_batch(draft)
+    model, size, key = draft.settings.model, _prompts_per_batch(draft), _given_key(draft)
     is_sft = model.data.data_impl == "rollouts" or classification.is_classification(draft)
     usual = _usual_rate(draft, rms, is_sft)
     rate = default = usual.for_batch(size, prompts_per_update(draft))
-    warm_up, key = None, _given_key(draft)
-    if key is None and model.rs.sft_steps and not is_sft:
-        batch = min(size, model.rs.sft_batch_size or size)
-        warm_up = _usual_rate(draft, rms, is_sft=True).for_batch(batch, classification.PROMPTS_PER_UPDATE)
-    elif key is not None:
+    usual_for_sft, sft_size = _usual_rate(draft, rms, is_sft=True), min(size, model.rs.sft_batch_size or size)
+    for_sft = usual_for_sft.for_batch(sft_size, classification.PROMPTS_PER_UPDATE)
+    if key is not None:
         rate = _Rate(draft[LR], "") if key == LR else _relative_rate(draft[RELATIVE_LR], rms)
-        if rms is not None and rate.value > _HARMFUL * max(usual.value, default.value):
-            _warn_of_high_rate(draft, key, rate.value, default.value)
+    if rms is not None and key is not None:
+        _warn_if_too_high(draft, key, rate.value, default.value, usual.value)
+    if rms is not None and model.rs.sft_steps and draft.is_given(SFT_LR):
+        _warn_if_too_high(draft, SFT_LR, draft[SFT_LR] or 0, for_sft.value, usual_for_sft.value)
+    warm_up = for_sft if key is None and model.rs.sft_steps and not is_sft else None
     choices = [
         Choice(LR, *rate),
         Choice(SFT_LR, *(warm_up or (None, "the warm-up, if there is one, has the run's rate"))),
@@ -110,15 +110,17 @@ def _kept(choice: Choice, stored: Mapping[str, Any], size: float) -> Choice:
 
     A rate that equals the choice stays automatic, so that a saved config chooses it again for another model.
     """
-    value, reason = stored.get(choice.key), AS_BEFORE
+    value, reason = stored.get(choice.key), "the rate of the resumed run"
     before = stored["model.global_batch_size"] / stored["model.rs.top_n_rollouts"]
     if choice.key == LR and value and size != before and stored.get(RELATIVE_LR) is None:
         value, reason = _Rate(value, f"{value:g} in the resumed run").for_batch(size, before)
     return choice if value == choice.value else Choice(choice.key, value, reason, Origin.RESUMED)
 
 
-def _warn_of_high_rate(draft: Draft, key: str, rate: float, default: float) -> None:
-    log.warning(
-        f"{assigned(key, format(draft[key], 'g'))} is {rate / default:.0f} times the default learning rate for this "
-        f"model and batch size, {default:g}, and will probably damage the model; lower it, or leave it out"
-    )
+def _warn_if_too_high(draft: Draft, key: str, rate: float, default: float, usual: float) -> None:
+    """Warn of the `rate` that `key` sets. The limit is never below that for the `usual` rate of the default batch."""
+    if rate > _HARMFUL * max(usual, default):
+        log.warning(
+            f"{assigned(key, format(draft[key], 'g'))} is {rate / default:.0f} times the default learning rate for "
+            f"this model and batch size, {default:g}, and will probably damage the model; lower it, or leave it out"
+        )

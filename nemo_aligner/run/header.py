@@ -169,7 +169,11 @@ def method_lines(settings: RunSettings, selector: str | None = None, rate_reason
     yield f"trains on  {selector or _selection_in_words(settings, has_responses)}"
     rate = f"{settings.model.optim.lr:g}"
     if rs.sft_steps:
-        rate += ", also in the warm-up" if rs.sft_lr is None else f", but {rs.sft_lr:g} in the warm-up"
+        rate += (
+            ", also in the warm-up"
+            if rs.sft_lr in (None, settings.model.optim.lr)
+            else f", but {rs.sft_lr:g} in the warm-up"
+        )
     yield f"optimizer  {settings.model.optim.name}, learning rate {rate}"
     if rate_reason:
         yield f"{INDENT}{settings.model.optim.lr:g} is {rate_reason}"
@@ -210,6 +214,8 @@ def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]
     if consumed_at_end > there - per_step and (left_out := there % per_step):
         which = f"the last {left_out}" if is_in_order else f"{left_out} of them at random"
         yield f"{INDENT}a step needs {per_step} prompts, so each epoch leaves out {which}"
+    if trainer.cfg.val_check_interval != 0 and trainer.loop_settings.val_greedy:
+        yield f"{INDENT}greedy scores take two more rewards per validation prompt (trainer.rs.val_greedy)"
 
 
 def rows_in_words(num_used: int, whole: int, purpose: str) -> str:

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
 from nemo_aligner.report.page import write_page
 from nemo_aligner.report.run_files import read_rollouts, read_warnings
 from nemo_aligner.report.scores import changes
-from nemo_aligner.rewards.functions.scorer import RewardError
 from nemo_aligner.run import results
 from tests.report.test_report import write_rollouts
 from tests.support.fake_trainer import EOS, FlakyReward, OutOfTimeAfter, make_trainer
@@ -81,16 +81,31 @@ def test_only_the_first_and_the_last_validation_are_repeated_greedily(tmp_path, 
     assert list(read_rollouts(tmp_path, "greedy").get("step", [])) == steps
 
 
-def test_an_interrupted_greedy_validation_is_repeated(tmp_path, one_process):
+def stop_at_request(trainer, number: int) -> None:
+    if len(trainer.model.requests) == number:
+        raise StopRequested("")
+
+
+def test_a_reward_that_fails_on_greedy_responses_does_not_hold_up_the_model(tmp_path, one_process, log_lines):
     settings = {**VALIDATING, "max_steps": 1, "val_at_start": False, "rollout_dir": tmp_path / "rollouts", "mbs": 2}
-    first = make_trainer(rm=FlakyReward({2}), **settings)
-    with pytest.raises(RewardError, match="unscored_greedy_step1"):
+    trainer = make_trainer(rm=FlakyReward({2}), **settings)
+    trainer.fit()
+    assert "greedy scores are missing, because the reward failed on them: the server is away" in log_lines
+    assert trainer.ckpt_callback.saved[-1][1] and not list(tmp_path.glob("rollouts/unscored*"))
+
+
+@pytest.mark.parametrize("is_still_on", [True, False])
+def test_an_interrupted_greedy_validation_is_repeated(tmp_path, one_process, is_still_on):
+    settings = {**VALIDATING, "max_steps": 1, "val_at_start": False, "rollout_dir": tmp_path / "rollouts", "mbs": 2}
+    first = make_trainer(**settings)
+    first.rollout_phase.sync = lambda is_done: stop_at_request(first, 3) or is_done
+    with pytest.raises(StopRequested, match="unscored_greedy_step1"):
         first.fit()
-    second = make_trainer(**settings)
+    second = make_trainer(**{**settings, "val_greedy": is_still_on})
     second.load_state_dict(first.state_dict())
     second.fit()
-    assert [[line["step"] for line in rollouts(tmp_path, split)] for split in ("val", "greedy")] == [[1], [1]]
-    assert second.ckpt_callback.saved[-1][1]
+    assert [len(read_rollouts(tmp_path, split)) for split in ("val", "greedy")] == [1, is_still_on]
+    assert second.ckpt_callback.saved[-1][1] and not list(tmp_path.glob("rollouts/unscored*"))
 
 
 def test_the_last_model_never_answers_in_the_first_ones_place(tmp_path, one_process):

@@ -116,6 +116,11 @@ def test_a_far_too_high_rate_gets_a_warning(resolved, log_lines, flags, warning)
     assert len(warnings) == (warning is not None) and all(warning in line for line in warnings)
 
 
+def test_a_far_too_high_rate_of_the_warm_up_gets_a_warning(resolved, log_lines):
+    resolved(0.02, "model.rs.sft_lr=1e-4", sft_epochs=1)
+    assert any(line.startswith("model.rs.sft_lr=0.0001 is 20 times the default") for line in log_lines)
+
+
 @pytest.mark.parametrize(
     ("flags", "stored", "rates", "origin"),
     [
