@@ -167,16 +167,12 @@ def method_lines(settings: RunSettings, selector: str | None = None, rate_reason
         most = (rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt) * (1 + rs.retry.rounds)
         yield f"retries    up to {most} responses to an unsolved prompt, if its responses are short"
     yield f"trains on  {selector or _selection_in_words(settings, has_responses)}"
-    rate = f"{settings.model.optim.lr:g}"
+    optim, of_warm_up = settings.model.optim, ""
     if rs.sft_steps:
-        rate += (
-            ", also in the warm-up"
-            if rs.sft_lr in (None, settings.model.optim.lr)
-            else f", but {rs.sft_lr:g} in the warm-up"
-        )
-    yield f"optimizer  {settings.model.optim.name}, learning rate {rate}"
+        of_warm_up = ", also in the warm-up" if rs.sft_lr in (None, optim.lr) else f", but {rs.sft_lr:g} in the warm-up"
+    yield f"optimizer  {optim.name}, learning rate {optim.lr:g}{of_warm_up}"
     if rate_reason:
-        yield f"{INDENT}{settings.model.optim.lr:g} is {rate_reason}"
+        yield f"{INDENT}{optim.lr:g} is {rate_reason}"
 
 
 def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
