@@ -10,8 +10,8 @@ from nemo_aligner.report.page import write_page
 from nemo_aligner.report.run_files import read_rollouts, read_warnings
 from nemo_aligner.report.scores import changes
 from nemo_aligner.run import results
-from tests.report.test_report import write_rollouts
 from tests.support.fake_trainer import EOS, FlakyReward, OutOfTimeAfter, make_trainer
+from tests.support.rollout_logs import write_rollouts
 from tests.support.training_runs import rollouts
 
 VALIDATING = {"val_check_interval": 1, "val_at_start": True, "val_greedy": True, "max_epochs": 2}

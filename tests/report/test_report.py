@@ -18,18 +18,11 @@ from nemo_aligner.report.page import write_page
 from nemo_aligner.report.run_files import read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.report.shown import shown_prompts, validations, what_became
+from tests.support.rollout_logs import write_rollouts
 
 MARKUP = (
     "</script><script>document.title = 'owned'</script><img src='http://127.0.0.1:9/x' onerror='alert(1)'> <b>5</b>"
 )
-
-
-def write_rollouts(run: Path, split: str, rollouts: list[dict], rank: int = 0) -> None:
-    usual = {"prompt_index": 0, "number": 0, "prompt": "a", "response": "b", "num_tokens": 1, "finished": True}
-    usual |= {"reward": 0.0, "kept": False, "trained_on": False}
-    (run / "rollouts").mkdir(parents=True, exist_ok=True)
-    lines = [json.dumps({"step": 0, **usual, **rollout}) + "\n" for rollout in rollouts]
-    (run / f"rollouts/{split}_rank{rank}.jsonl").write_text("".join(lines))
 
 
 def right(is_right: bool) -> dict:
