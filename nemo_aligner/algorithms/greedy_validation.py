@@ -63,8 +63,9 @@ class GreedyValidation:
     def _score(self, batches: list[list[Prompt]]) -> None:
         """Log both models' responses with their rewards. A failing reward must not hold up the trained model."""
         position = self.position
-        first = [Step(0, position.max_steps, 0)] if position.step and self._has_first_responses(batches) else []
+        self.unscored.save(GREEDY, position.step, [])  # tells a resumed run that this validation is unfinished
         try:
+            first = [Step(0, position.max_steps, 0)] if position.step and self._has_first_responses(batches) else []
             for step in (*first, position.step_for_rewards):
                 self.monitor.rollout_log.write(GREEDY, int(step), self._roll_out(self.phase, batches, step))
         except RewardError as error:  # its cause lacks the advice on resuming

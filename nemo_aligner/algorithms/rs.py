@@ -50,6 +50,7 @@ from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.timers import Timer, max_over_ranks
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.settings import SamplingParams
+from nemo_aligner.log import warn_once
 from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.monitoring.health import gap_metrics
 from nemo_aligner.monitoring.measurement import Measurement, SampledStep, measure_step, summarize
@@ -228,6 +229,8 @@ class RSTrainer(Position):
                 if state.samples:  # one for each time that the step has sampled; none if an override did it alone
                     self.monitor.before_update(state.samples[0], state.unlogged.rollouts if state.unlogged else ())
                 loss, _ = self.run_training(self._split_rows(rows))
+                if self._rate_of_warm_up is not None and not state.trained_batches:
+                    warn_once("this trainer has its own optimizer loop, so the warm-up does not use model.rs.sft_lr")
             # 3. Measure and log. This comes last, so that training does not wait for rewards that only metrics need.
             with self.timer("rollout_time"), self.timer("select"):  # the logged timings count it there
                 if self._shortcuts.defers_metrics:
@@ -457,9 +460,9 @@ class RSTrainer(Position):
         return loss, metrics
 
     def _rate_of_step(self) -> contextlib.AbstractContextManager[None]:
-        if self._split != "sft" or self._sft_lr is None:
+        if self._rate_of_warm_up is None:
             return contextlib.nullcontext()
-        return replaced_rate(self.optimizer, self.model.cfg.optim.lr, self._sft_lr)
+        return replaced_rate(self.optimizer, self.model.cfg.optim.lr, self._rate_of_warm_up)
 
     def _log_sampled_step(self, metrics: dict) -> None:
         self.monitor.log_step(self._split, self.step, self._step_state.take_samples(), metrics, self._trained_among)
@@ -568,6 +571,11 @@ class RSTrainer(Position):
     def _split(self) -> str:
         """The name of the current step's responses in logs."""
         return "sft" if self.step < self.num_sft_steps else "train"
+
+    @property
+    def _rate_of_warm_up(self) -> float | None:
+        """Return the learning rate that replaces the run's in the current step; None if there is none."""
+        return self._sft_lr if self._split == "sft" else None
 
     @property
     def _budget(self) -> Budget:

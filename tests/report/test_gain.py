@@ -108,6 +108,25 @@ def test_an_interrupted_greedy_validation_is_repeated(tmp_path, one_process, is_
     assert second.ckpt_callback.saved[-1][1] and not list(tmp_path.glob("rollouts/unscored*"))
 
 
+def test_a_stop_while_the_first_responses_are_scored_leaves_the_last_validation_to_be_repeated(tmp_path, one_process):
+    settings = {**VALIDATING, "max_steps": 1, "rollout_dir": tmp_path / "rollouts", "mbs": 2}
+    first = make_trainer(**settings)
+
+    def sync(is_done):
+        if len(first.rollout_phase.rm.batches) == 4:  # after two validations and a step
+            raise StopRequested("")
+        return is_done
+
+    first.rollout_phase.sync = sync
+    with pytest.raises(StopRequested, match="unscored_greedy_step0"):
+        first.fit()
+    second = make_trainer(**settings)
+    second.load_state_dict(first.state_dict())
+    second.fit()
+    assert [line["step"] for line in rollouts(tmp_path, "greedy")] == [0, 1]
+    assert second.ckpt_callback.saved[-1][0]["val_global_rewards"] == 50
+
+
 def test_the_last_model_never_answers_in_the_first_ones_place(tmp_path, one_process):
     settings = {**VALIDATING, "max_steps": 2, "rollout_dir": tmp_path / "rollouts"}
     first = make_trainer(run_timer=OutOfTimeAfter(1), **settings)
