@@ -89,6 +89,7 @@ def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | 
         yield from for_reward(draft)
         yield from _for_prompts(data, draft, earlier)
         yield from _for_unsolved_prompts(draft)
+    yield _greedy_validation(draft, earlier)
 
 
 def _each(settings: Mapping[str, object], reason: str) -> Iterator[Choice]:
@@ -341,13 +342,14 @@ def _for_validation(num_prompts: int, draft: Draft) -> Iterator[Choice]:
     if 2 * size < min(_MOST_AT_A_TIME, per_replica):
         size = _MOST_AT_A_TIME
     yield Choice("model.rs.val_rollout_micro_batch_size", size, reason)
-    yield _greedy_validation(draft)
     yield Choice("trainer.rs.best_can_resume", False, "a run resumes from its last checkpoint")
     yield Choice("model.rs.num_val_samples", -(-per_replica // size) * size * num_replicas, reason)
 
 
-def _greedy_validation(draft: Draft) -> Choice:
+def _greedy_validation(draft: Draft, earlier: DictConfig | None) -> Choice:
     key, environment = "trainer.rs.val_greedy", draft.settings.model.rs.environment
+    if earlier is not None:
+        return Choice(key, bool(value_at(earlier, key)), AS_BEFORE)
     targets = [each.target for each in reward_sources(draft.values).values()]
     if environment.target or environment.tools or any(map(may_be_paid_for, targets)):
         return Choice(key, False, "calls of a judge, a server or a tool may be paid for")

@@ -1,6 +1,7 @@
 """When `megatron-rs train` validates greedily, and that doing so changes no weight."""
 
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,17 @@ def test_greedy_validation_is_off_where_calls_may_be_paid_for(invoke, tiny_nemo,
         given.setdefault(name[2:], []).append(value)
     draft = resolve(request_of(str(tiny_nemo), given), stored_config(tiny_nemo)).draft
     assert draft["trainer.rs.val_greedy"] is is_on
+
+
+@pytest.mark.parametrize("saved", [True, False, None])  # None is a run of 0.12.0
+def test_a_resumed_run_keeps_its_choice(invoke, tiny_nemo, saved):  # noqa: F811
+    request, stored = (
+        request_of(str(tiny_nemo), {"prompts": ["prompts.jsonl"], "reward": ["math"]}),
+        stored_config(tiny_nemo),
+    )
+    earlier = resolve(request, stored).draft.values
+    earlier.trainer.rs.val_greedy = saved
+    assert resolve(replace(request, earlier=earlier), stored).draft["trainer.rs.val_greedy"] is bool(saved)
 
 
 def test_greedy_validation_equals_transformers_and_changes_no_weight(invoke, tiny_hf):  # noqa: F811
