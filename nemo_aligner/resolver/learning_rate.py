@@ -19,7 +19,7 @@ from nemo_aligner.weight_scale import USUAL_RMS, coarse
 
 _RELATIVE_RATE = 1e-4  # for training on the model's own samples
 _FOR_SFT, _FOR_LORA = 2.5, 10
-_HARMFUL = 4  # times the default
+_HARMFUL, _HARMFUL_IN_SFT = 4, 10  # times the default
 
 
 class _Rate(NamedTuple):
@@ -119,7 +119,8 @@ def _kept(choice: Choice, stored: Mapping[str, Any], size: float) -> Choice:
 
 def _warn_if_too_high(draft: Draft, key: str, rate: float, default: float, usual: float) -> None:
     """Warn of the `rate` that `key` sets. The limit is never below that for the `usual` rate of the default batch."""
-    if rate > _HARMFUL * max(usual, default):
+    samples = key != SFT_LR and draft.settings.model.data.data_impl != "rollouts"
+    if rate > (_HARMFUL if samples else _HARMFUL_IN_SFT) * max(usual, default):
         log.warning(
             f"{assigned(key, format(draft[key], 'g'))} is {rate / default:.0f} times the default learning rate for "
             f"this model and batch size, {default:g}, and will probably damage the model; lower it, or leave it out"

@@ -108,6 +108,8 @@ def test_the_rates_are_proportional_to_the_rms(resolved, flags, rate, of_warm_up
         ({"lr": 8e-6}, None),
         ({"lr": 8e-6, "batch_size": 4}, None),
         ({"lr": 5e-5, "lora": True}, None),
+        ({"lr": 4e-5, "rollouts": ["many.jsonl"]}, None),
+        ({"lr": 6e-5, "rollouts": ["many.jsonl"]}, "12 times the default"),
     ],
 )
 def test_a_far_too_high_rate_gets_a_warning(resolved, log_lines, flags, warning):
