@@ -230,6 +230,7 @@ class RSSettings(OpenSection):
         penalty = f"selection.kl_penalty={selection.kl_penalty:g}", selection.kl_penalty > 0
         truncated = "selection.train_on_truncated (--train-on-truncated)", selection.train_on_truncated
         retries = f"retry.rounds={self.retry.rounds}", self.retry.rounds > 0
+        splits_warm_up = self.sft_steps > 0 and self.sft_batch_size is not None
         has_choice = self.num_rollouts_per_prompt > self.top_n_rollouts and not is_greedy
         check_needs(
             (*penalty, "a fixed number of samples to rank: -n without --keep (max_rollouts_per_prompt=null)", not most),
@@ -289,6 +290,6 @@ class RSSettings(OpenSection):
             ("selection.at_random", selection.at_random, "max_rollouts_per_prompt=null", most is None),
             # some micro-batches may then be empty, or of different sizes
             ("accept.at_least", accepts, "loss_normalization=global_batch", by_global_batch),
-            ("sft_batch_size", self.sft_batch_size, "loss_normalization=global_batch", by_global_batch),
+            ("sft_batch_size", splits_warm_up, "loss_normalization=global_batch", by_global_batch),
             ("training.max_tokens_per_pack", packs, "loss_normalization=global_batch", by_global_batch),
         )

@@ -166,6 +166,14 @@ def test_the_warm_up_has_its_own_updates_and_rate_on_the_runs_schedule(invoke, m
     assert rates == pytest.approx((cosine * torch.tensor([2.5e-5] * 4 + [2e-5] * 2)).tolist(), rel=1e-5)
 
 
+def test_the_warm_ups_batch_size_restricts_only_a_run_with_a_warm_up(invoke, tiny_nemo):  # noqa: F811
+    settings = "model.rs.sft_batch_size=16", "model.rs.loss_normalization=micro_batch"
+    command = "train", tiny_nemo, *DATA, "-n", 2, *settings, "--dry-run"
+    assert invoke(*command).exit_code == 0
+    result = invoke(*command, "--sft-epochs", 1)
+    assert result.exit_code == 2 and "sft_batch_size" in result.output
+
+
 def test_learn_takes_a_relative_rate(model_with):
     policy = load_policy(model_with(0.05), "model.optim.weight_decay=0")
     before = [weight.detach().clone() for weight in policy.parameters()]
