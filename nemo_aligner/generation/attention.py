@@ -24,7 +24,7 @@ from nemo_aligner.layers.recurrence import Recurrence
 from nemo_aligner.layers.segments import Segments
 from nemo_aligner.layers.sublayer import KVSpec
 from nemo_aligner.layers.weights import Weights
-from nemo_aligner.tensors import to_device_async
+from nemo_aligner.tensors import round_up, to_device_async
 
 
 class _Attention:
@@ -143,17 +143,20 @@ class DecodeAttention(_Attention):
     """Of one new token of each of the first B rows of `cache`, all of whose earlier positions are filled.
 
     Rows that are done write the same keys and values again, but must not advance their recurrent state.
+    `max_length` is the most tokens of a response, by which the kernels divide their work.
     """
 
     def __init__(
         self, weights: Weights, rope_T2A: torch.Tensor | None, cache: KVCache, position_B: torch.Tensor,
-        is_done_B: torch.Tensor,
+        is_done_B: torch.Tensor, max_length: int = 0,
     ):  # fmt: skip
+        for_response = round_up(max_length, cache.page_size)
+        longest_part = max(for_response, cache.capacity - for_response)
         table_BN, page_B, self.planned = cache.table_RN[: len(position_B)], None, {}
         for (heads, window), layer in {_kind(each): each for each in weights.with_cache(KVSpec)}.items():
             keys_PGSD, has_sinks = cache.of_layer(layer.cache, 0)[0], layer.attention.sinks is not None
             page_B, self.planned[heads, window] = plan_attention(
-                position_B, table_BN, keys_PGSD, heads[1] - 2, window, has_sinks
+                position_B, table_BN, keys_PGSD, heads[1] - 2, window, has_sinks, longest_part
             )
         super().__init__(weights, rope_T2A, cache, page_B, position_B)
         self.is_active_B = None if cache.states is None else ~is_done_B

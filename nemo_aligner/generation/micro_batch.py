@@ -509,7 +509,9 @@ class MicroBatch:
         weights = self.reordered.chunks[chunk]
         tokens_B, positions_B = self._batch.newest_tokens(num_rows)
         is_done_B = self._batch.is_done_R[:num_rows]
-        attention = DecodeAttention(weights, self._rope_T2A, self._cache, positions_B, is_done_B)
+        attention = DecodeAttention(
+            weights, self._rope_T2A, self._cache, positions_B, is_done_B, self._decoding.max_length
+        )
         hidden_BH = None if self._is_alone else self._hidden_RH[:num_rows]
         hidden_BH = forward(weights, tokens_B, positions_B, attention, hidden_BH)
         if weights.output is None:

@@ -21,11 +21,12 @@ _MOST_GROUPS = 8  # of rows that share pages; each takes its own operations in e
 @with_kernel
 def plan_attention(
     position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
-    has_sinks: bool = False,
+    has_sinks: bool = False, longest_part: int = 0,
 ) -> tuple[torch.Tensor, Planned]:  # fmt: skip
     """Prepare the attention of one decode step, once for all layers with this sliding `window`.
 
     Return the KV page of each row's newest token, int64 [B], and the function that computes a layer's attention.
+    `longest_part` is the room of a row for its prompt or for its response, whichever is larger; it affects only speed.
     """
     page_size = keys_PGSD.size(2)
     groups = [

@@ -45,6 +45,7 @@ def rows_with_common_pages(B: int, T: int) -> tuple[list[int], torch.Tensor]:
         (70, 2, 1, 128, 384, 4),  # a program has many rows
         (33, 8, 2, 64, 200, 132),  # or one, if they are many and short
         (33, 8, 2, 64, 200, 4),
+        (256, 1, 3, 64, 576, 132),  # or, with small heads, if they are very many
         (3, 2, 1, 64, 2000, 132),  # and a row many programs
         (19, 3, 3, 64, 512, 9),  # SmolLM2's heads
         (12, 1, 4, 128, 4096, 132),
@@ -61,7 +62,7 @@ def rows_with_common_pages(B: int, T: int) -> tuple[list[int], torch.Tensor]:
 def test_a_new_token_attends_to_its_row_and_reads_no_more(
     normal, monkeypatch, for_hopper, dtype, options, B, G, Q, D, T, num_sms
 ):
-    if for_hopper and (dtype, D) != (HALF, 128):
+    if for_hopper and (dtype != HALF or D not in (64, 128)):
         pytest.skip("the same kernel")
     monkeypatch.setattr(decoding.launch, "num_multiprocessors", lambda device: num_sms)
     positions, table = rows_with_common_pages(B, T)
@@ -86,6 +87,39 @@ def test_a_new_token_attends_to_its_row_and_reads_no_more(
     assert pages.tolist() == [table[row, position // PAGE_SIZE] for row, position in enumerate(positions)]
     # with large scores, torch's own result in float32 is as far off as the bound
     assert (context.cpu() - exact).norm() <= BOUND[dtype] * exact.norm() + (in_float32 - exact).norm()
+
+
+class Chosen(Exception):
+    pass
+
+
+def tiling_of(monkeypatch, is_hopper=True, B=256, G=32, Q=1, D=64, T=768, dtype=HALF, window=None, **more):
+    """The tiling with which `plan_attention` would launch its kernels, on a GPU with 132 multiprocessors."""
+
+    def stop(*fields, **named):
+        raise Chosen(tiling(*fields, **named))
+
+    tiling = decoding.Tiling
+    positions, table = (torch.zeros(shape, dtype=torch.int32) for shape in ([B], [B, T // PAGE_SIZE]))
+    with monkeypatch.context() as patch, pytest.raises(Chosen) as chosen:
+        patch.setattr(decoding.launch, "num_multiprocessors", lambda device: 132)
+        patch.setattr(decoding.launch, "shared_memory", lambda device: 227 * 1024)
+        patch.setattr(decoding.hopper, "can_run", lambda device: is_hopper)
+        patch.setattr(decoding, "Tiling", stop)
+        decoding.plan_attention(positions, table, torch.empty(1, G, PAGE_SIZE, D, dtype=dtype), Q, window, **more)
+    return chosen.value.args[0]
+
+
+def test_small_heads_get_the_measured_tilings_only_where_they_were_measured(monkeypatch):
+    per_row, for_hopper, general = (None, 32, 1, 3, False), (12, 64, 4, 2, True), (24, 64, 2, 2, False)
+    for measured in ({}, {"T": 1024, "longest_part": 512}, {"window": 4096}, {"Q": 3}):
+        assert tiling_of(monkeypatch, **measured) == tiling_of(monkeypatch, False, **measured) == per_row
+        assert tiling_of(monkeypatch, B=255, **measured) == for_hopper
+        assert tiling_of(monkeypatch, False, B=255, **measured) == general
+    for other in ({"T": 1088}, {"longest_part": 576}, {"window": 128}, {"has_sinks": True}, {"Q": 17}, {"D": 32}):
+        assert tiling_of(monkeypatch, **other) == tiling_of(monkeypatch, B=255, **other) == general
+    assert tiling_of(monkeypatch, dtype=torch.float32) == (24, 32, 4, 2, False)
+    assert tiling_of(monkeypatch, D=128) == (8, 64, 4, 2, True)
 
 
 @OPTIONS

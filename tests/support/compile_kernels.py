@@ -80,9 +80,9 @@ def cases(dtype):
         products.product_in_parts(empty(count, 8192), empty(2048, 8192))
         products.product(empty(count, 2048), empty(4096, 2048), None, SILU)
 
-    def decode(count, size):
+    def decode(count, size, num_pages=32):
         keys = empty(4, 8, 64, size)
-        _, attend = decode_attention.plan_attention(ids(count), ids(count, 32, dtype=torch.int32), keys, 4, None)
+        _, attend = decode_attention.plan_attention(ids(count), ids(count, num_pages, dtype=torch.int32), keys, 4, None)
         attend(empty(count, 8, 6, size), keys, keys, AttentionOptions())
 
     def packed(count, size):
@@ -121,6 +121,10 @@ def cases(dtype):
     found = {f"decode {size}": lambda count, size=size: decode(count, size) for size in (64, 128, 256, 512)}
     if dtype == torch.float32:  # only attention has other tiles in float32
         return found
+    found |= {
+        "decode few": lambda count: decode(count, 64, 12),
+        "decode many": lambda count: decode(256 + count, 64, 12),
+    }
     found |= {f"packed {size}": lambda count, size=size: packed(count, size) for size in (64, 128, 256)}
     return found | {each.__name__: each for each in (norm, activation, rope, matmul, moe, loss, sampling)}
 

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 # What a row costs at least, in blocks of positions: else the program with the idle rows ends last. So a part may have
 # no position; its sum is then given as 1, at the LOWEST score.
 _LEAST_COST = tl.constexpr(2)
+# The tilings for heads of 64 channels have been measured with prompts and responses of up to so many tokens each.
+_MEASURED_LENGTH = 512
 
 
 class Tiling(NamedTuple):
@@ -46,7 +48,23 @@ class Tiling(NamedTuple):
 
 
 def choose_tiling(table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, has_sinks: bool) -> Tiling:
-    """Return the tiling for a decode step with this page table and KV cache, and so many queries per group."""
+    """Return the tiling for a decode step without a sliding window, and with so many queries per group.
+
+    The choices for heads of 64 channels were the fastest in whole rollouts on an H200 (`benchmarks/components.md`).
+    Longer rows keep the general tiling, which spreads them evenly over the programs and reads a shared prompt once.
+    """
+    (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
+    has_small_heads = (keys_PGSD.itemsize, page_size, head_dim) == (2, 64, 64) and num_queries <= 16
+    if has_small_heads and num_pages * page_size <= 2 * _MEASURED_LENGTH and not has_sinks:
+        if num_rows >= 256:
+            return Tiling(None, 32, 1, 3)
+        if hopper.can_run(table_BN.device):
+            num_programs = max(1, 3 * launch.num_multiprocessors(table_BN.device) // num_groups)
+            return Tiling(num_programs, page_size, 4, 2, by_hopper=True)
+    return _general_tiling(table_BN, keys_PGSD, num_queries, has_sinks)
+
+
+def _general_tiling(table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, has_sinks: bool) -> Tiling:
     (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
     # The sizes here are the best of those tried on an H200, between the other kernels of a layer, for 5 to 503 rows.
     at_once = max(1, (6 if head_dim <= 64 else 4) * launch.num_multiprocessors(table_BN.device) // num_groups)
@@ -65,10 +83,12 @@ def choose_tiling(table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: 
 
 def plan_attention(
     position_B: torch.Tensor, table_BN: torch.Tensor, keys_PGSD: torch.Tensor, num_queries: int, window: int | None,
-    has_sinks: bool = False,
+    has_sinks: bool = False, longest_part: int = 0,
 ) -> tuple[torch.Tensor, "Planned"]:  # fmt: skip
     (num_rows, num_pages), (_, num_groups, page_size, head_dim) = table_BN.shape, keys_PGSD.shape
-    tiling = choose_tiling(table_BN, keys_PGSD, num_queries, has_sinks)
+    window = None if window is None or window >= num_pages * page_size else window
+    choose = choose_tiling if window is None and longest_part <= _MEASURED_LENGTH else _general_tiling
+    tiling = choose(table_BN, keys_PGSD, num_queries, has_sinks)
     has_whole_rows, num_programs = tiling.num_programs is None, tiling.num_programs or num_rows
     in_bundle = 1 if has_whole_rows else min(8, 32 // num_queries) if tiling.by_hopper else max(1, 16 // num_queries)
     block_t, num_warps = tiling.block_t, tiling.num_warps
@@ -77,8 +97,7 @@ def plan_attention(
     bounds_B4, costs_B2, bundle_BK = (table_BN.new_empty(num_rows, size) for size in (4, 2, in_bundle))
     _plan_kernel[(num_rows,)](
         position_B, table_BN, num_pages, page_B, bounds_B4, costs_B2, bundle_BK,
-        WINDOW=None if window is None or window >= num_pages * page_size else window,
-        BLOCK_N=max(256, triton.next_power_of_2(num_pages)), **sizes,
+        WINDOW=window, BLOCK_N=max(256, triton.next_power_of_2(num_pages)), **sizes,
     )  # fmt: skip
     plan = bounds_B4, costs_B2, costs_B2.flatten().cumsum(0, dtype=torch.int32), bundle_BK
 

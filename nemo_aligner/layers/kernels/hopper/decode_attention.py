@@ -1,4 +1,4 @@
-"""Computes the partial results of `kernels.decode_attention` on Hopper, for heads of 128 channels.
+"""Computes the partial results of `kernels.decode_attention` on Hopper, for heads of 64 or 128 channels.
 
 Once in a step, each program gets the list of the pages that it reads. So it can fetch them ahead across the ends of
 spans, and before the queries exist. The legend of `kernels.decode_attention` holds here.
