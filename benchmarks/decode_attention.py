@@ -176,8 +176,10 @@ def main() -> None:
         chunks = [variants[start : start + size] for start in range(0, len(variants), size)]
         with ProcessPoolExecutor(len(chunks) or 1, multiprocessing.get_context("spawn")) as pool:
             list(pool.map(partial(compile_variants, cases), chunks))
-    source, target = torch.empty(2, GRAPH_BYTES or 1024, dtype=torch.uint8, device=DEVICE)
-    copy_rate = 2 * source.nbytes / seconds_of(lambda: target.copy_(source))
+    from benchmarks.random_actor import copy_bandwidth  # it imports NeMo, which the compiling processes do not need
+
+    # Not by `seconds_of`: in a CUDA graph, an H200 copied at two thirds of its rate.
+    copy_rate = 1.0 if args.rehearse else copy_bandwidth()
     print(f"{hardware()}\nA copy reads and writes {copy_rate / 1e12:.2f} TB/s. Variants: {', '.join(Variant._fields)}")
     for case in cases:
         shares = shares_of_copy_rate(case, variants, copy_rate)
