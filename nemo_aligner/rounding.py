@@ -38,15 +38,14 @@ def rounded(weight: torch.Tensor, dtype: torch.dtype, rounding: Rounding) -> tor
     if rounding == "nearest" or dtype not in _DROPPED_BITS or weight.dtype == dtype:
         return weight.to(dtype)
     values, low_bits, largest = weight.reshape(-1), (1 << _DROPPED_BITS[dtype]) - 1, torch.finfo(dtype).max
-    if _is_evenly_spread(values, dtype):
+    # A float32 copy of a bf16 model has nothing to round. Any other model usually fails this test in its first chunk.
+    is_exact = all((values[chunk].float().view(torch.int32) & low_bits).max() == 0 for chunk in _chunks(values))
+    if is_exact or _is_evenly_spread(values, dtype):
         return weight.to(dtype)
     result, key = torch.empty_like(values, dtype=dtype), _checksum(values)
     for chunk in _chunks(values):
         exact = values[chunk].float()
         bits = exact.view(torch.int32)
-        if (bits & low_bits).max() == 0:  # nothing to round, as in a float32 copy of a bf16 model
-            result[chunk] = exact
-            continue
         noise = _hashes(key + chunk.start, exact).bitwise_and_(low_bits)
         result[chunk] = noise.add_(bits).bitwise_and_(~low_bits).view(torch.float32)
         if not exact.abs().max() < largest:  # NaN must stay NaN, and a finite value must not overflow

@@ -91,7 +91,7 @@ class StoredTensors:
         return torch.from_numpy(values)
 
     def _read_torch_dist(self, key: str, layer: int | None) -> torch.Tensor:
-        whole = None
+        whole, num_read = None, 0
         for index, place in self._metadata.storage_data.items():
             if index.fqn != key or (layer is not None and index.offset[0] != layer):
                 continue
@@ -104,6 +104,9 @@ class StoredTensors:
                 return part
             whole = torch.empty(shape, dtype=part.dtype) if whole is None else whole
             whole[tuple(slice(start, start + size) for start, size in zip(offset, part.shape, strict=True))] = part
+            num_read += part.numel()
+        if whole is None or num_read != whole.numel():
+            raise ValueError(f"the stored parts of {key} do not make up its shape")
         return whole
 
 

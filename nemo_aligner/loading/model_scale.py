@@ -4,7 +4,7 @@ from pathlib import Path
 
 import torch
 
-from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.checkpoint.in_place import opened_in_place
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.checkpoint.weights import FILE, read_weights
 from nemo_aligner.convert.hf_source import open_source, source_rms
@@ -32,7 +32,7 @@ def rms_of_model(model: Path) -> float | None:
 
 
 def _measured_in_archive(archive: Path, num_layers: int) -> float | None:
-    with opened(archive) as checkpoint:
+    with opened_in_place(archive) as checkpoint:
         if of_ranks := sorted(checkpoint.folder.glob(f"*_rank_*/{FILE}")):
             with naming(checkpoint.where):
                 read_weights(checkpoint.folder)  # refuses a damaged or unsafe file

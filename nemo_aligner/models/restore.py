@@ -15,7 +15,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, TRAINED_PROMPT
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, opened
-from nemo_aligner.checkpoint.rounded_weights import reload_stochastically_
+from nemo_aligner.checkpoint.in_place import opened_in_place
+from nemo_aligner.checkpoint.rounded_weights import round_when_loading
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.checkpoint.weights import check_model, read_weights, reason_of
 from nemo_aligner.compat.megatron import extra_states
@@ -51,7 +52,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
         if return_config:
             return load_checkpoint_model_config(restore_path)
         without_head = _without_head() if self.load_base_model_only else contextlib.nullcontext()
-        with opened(restore_path) as checkpoint, without_head:
+        with opened_in_place(restore_path) as checkpoint, without_head:
             stored_cfg = checkpoint.config()
             cfg = stored_cfg if override_config_path is None else override_config_path
             check_rope_scaling(stored_cfg, cfg, checkpoint.where)
@@ -73,6 +74,10 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                 extra_states.keep_where_missing(model, weights.shapes)
                 with naming(checkpoint.where):
                     check_model(weights, model, strict, may_hold_more=self.load_base_model_only)
+                in_bf16 = any(each.dtype == torch.bfloat16 for each in model.parameters())
+                is_stochastic = OmegaConf.select(cfg, "rs.rounding") == "stochastic"
+                if in_bf16 and weights.format and is_stochastic and not is_dequantized:
+                    round_when_loading(model, StoredTensors(checkpoint.folder, cfg.num_layers, checkpoint.where))
 
             is_archive = self.model_extracted_dir is None
             self.model_extracted_dir = str(checkpoint.folder)
@@ -81,10 +86,6 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                 model = super().restore_from(
                     building, restore_path, cfg, map_location, strict, False, trainer, validate_access_integrity
                 )
-                in_bf16 = any(each.dtype == torch.bfloat16 for each in model.parameters())
-                is_stochastic = OmegaConf.select(cfg, "rs.rounding") == "stochastic"
-                if in_bf16 and weights.format and is_stochastic and not is_dequantized:
-                    reload_stochastically_(model, StoredTensors(checkpoint.folder, cfg.num_layers, checkpoint.where))
             except (CheckpointException, RuntimeError, ValueError) as error:
                 if not building.is_done:
                     raise
@@ -149,7 +150,8 @@ def load_from_nemo(
 ):
     """Restore a model of class `cls` from a `.nemo` archive or the folder it was extracted to.
 
-    Each process extracts the archive to its own temporary folder, which is removed when this returns or raises.
+    The tensors of an uncompressed `torch_dist` archive are read in place. Each process extracts all other files to its
+    own temporary folder, which is removed when this returns or raises.
 
     Args:
         model_cfg: the config to build the model with; None uses the one in the archive.

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from megatron.core import parallel_state
+from megatron.core.dist_checkpointing.strategies.torch import MCoreLoadPlanner
 from omegaconf import OmegaConf
 from safetensors.torch import load_file, save_file
 
@@ -13,6 +14,7 @@ from nemo_aligner import load_policy
 from nemo_aligner.convert import hf_to_nemo
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.into_original import export_into_original
+from nemo_aligner.errors import ConfigError
 from tests.support.families import MODELS, num_layers_of
 from tests.support.kept_update import IN_BF16, kept_share, weights_of
 from tests.support.launch import end_layout, run_ranks
@@ -140,6 +142,22 @@ def test_load_policy_rounds_stochastically_unless_told_otherwise(models):
     )
     assert_equal(default, loaded_in_bf16(models / "trained.nemo"))
     assert_equal(nearest, loaded_in_bf16(models / "trained.nemo", "nearest"))
+
+
+def test_rounded_weights_are_read_once(models, monkeypatch):
+    read, resolve = [], MCoreLoadPlanner.resolve_tensor
+    monkeypatch.setattr(MCoreLoadPlanner, "resolve_tensor", lambda self, item: read.append(item) or resolve(self, item))
+    loaded_in_bf16(models / "trained.nemo")
+    assert read == []
+    loaded_in_bf16(models / "trained.nemo", "nearest")
+    assert len(read) > 10
+
+
+def test_a_damaged_tensor_is_reported_in_one_line(models, tmp_path):
+    content = (models / "trained.nemo").read_bytes()
+    (tmp_path / "damaged.nemo").write_bytes(content.replace(b"FloatStorage", b"OtherStorage"))
+    with pytest.raises(ConfigError, match=r"damaged\.nemo: the weights cannot be loaded \(.*OtherStorage"):
+        loaded_in_bf16(tmp_path / "damaged.nemo")
 
 
 def compare_in_each_layout(rank, trained, rounded):
