@@ -334,8 +334,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       stream_adam_states: false
 
     memory: # inputs of the memory plan
-      # GiB of each GPU that other processes use, such as a reward model; null: 0, but `megatron-rs train` calculates
-      # and measures it
+      # GiB of each GPU that the plan and the KV cache leave to other processes, such as a reward model; null: 0, but
+      # `megatron-rs train` calculates and measures it
       reserved_gib: null
       # tokens of the longest prompt, with its response if the data has responses; null: as many as max_length, but
       # `megatron-rs train` counts them

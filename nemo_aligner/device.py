@@ -9,6 +9,7 @@ from pathlib import Path
 
 import torch
 
+CUDA_CONTEXT_BYTES = 3 * 2**28  # of each process that uses a GPU
 _on_cpu = False
 
 
@@ -42,6 +43,12 @@ def gpu_memory(index: int) -> int:
 def free_gpu_memory(index: int) -> int:
     """Bytes of a GPU that torch may take beside those that it holds."""
     return min(torch.cuda.mem_get_info(index)[0], gpu_memory(index) - torch.cuda.memory_reserved(index))
+
+
+def used_by_others(index: int = 0) -> int:
+    """Return the bytes of a GPU that other processes hold now, such as loaded reward models."""
+    free, total = torch.cuda.mem_get_info(index)
+    return max(0, total - free - torch.cuda.memory_reserved(index) - CUDA_CONTEXT_BYTES)
 
 
 def default_precision() -> str:

@@ -107,8 +107,8 @@ class MemorySettings(Section):
 
     reserved_gib: NonNegativeFloat | None = Field(
         None,
-        description="GiB of each GPU that other processes use, such as a reward model; null: 0, but `megatron-rs "
-        "train` calculates and measures it",
+        description="GiB of each GPU that the plan and the KV cache leave to other processes, such as a reward model; "
+        "null: 0, but `megatron-rs train` calculates and measures it",
     )
     longest_prompt: PositiveInt | None = Field(
         None,

@@ -18,12 +18,15 @@ from nemo_aligner.device import free_gpu_memory
 from nemo_aligner.distributed.agreement import world_size
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.generation.cuda_graph import pools_in_use
+from nemo_aligner.generation.reserved_memory import unclaimed_bytes
 from nemo_aligner.generation.state_cache import StateCache
 from nemo_aligner.layers.sublayer import KVSpec
+from nemo_aligner.log import warn_once
 from nemo_aligner.tensors import copy_rows_, lazy_zeros, to_device_async
 
 # The rest is for activations, logits and fragmentation.
 USABLE_SHARE = 0.85
+_LEAST_BYTES = 2**30  # that `reserved_gib` leaves for sampling; with less, it would hardly advance
 
 
 class KVCache:
@@ -100,12 +103,21 @@ def bytes_per_position(num_layers: Mapping[KVSpec, int], dtype: torch.dtype) -> 
 
 
 def usable_memory(device: torch.device) -> int:
-    """Bytes that KV caches may use now: most of what neither this process nor another one uses."""
+    """Bytes that KV caches may use now: most of the memory that is neither in use nor reserved for others."""
     if device.type == "cpu":
         available = min([psutil.virtual_memory().available, *(limit.available for limit in memory_limits())])
         return int(available * USABLE_SHARE)
     cached = cached_memory(torch.cuda.memory_snapshot(), device.index, pools_in_use())
-    return int((free_gpu_memory(device.index) + cached) * USABLE_SHARE)
+    available = free_gpu_memory(device.index) + cached
+    if unclaimed := unclaimed_bytes(device.index):
+        unreserved = torch.cuda.mem_get_info(device.index)[0] + cached - unclaimed
+        if unreserved < _LEAST_BYTES < available:
+            warn_once(
+                "model.rs.memory.reserved_gib leaves less than 1 GiB of the GPU for sampling, which is therefore slow "
+                "and takes a part of the reserved memory; lower that setting"
+            )
+        available = min(available, max(unreserved, _LEAST_BYTES))
+    return int(available * USABLE_SHARE)
 
 
 def cached_memory(segments: list[dict], device_index: int, pools_of_graphs: Collection[tuple[int, int]]) -> int:

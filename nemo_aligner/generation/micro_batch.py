@@ -32,6 +32,7 @@ from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_ov
 from nemo_aligner.generation.pacing import break_even_batch, concurrent_sequences, pacing_for, page_size_for
 from nemo_aligner.generation.prefixes import MOST_PREFIXES
 from nemo_aligner.generation.reordered_weights import ReorderedWeights
+from nemo_aligner.generation.reserved_memory import vacate_reserved
 from nemo_aligner.generation.running import RunningSequences
 from nemo_aligner.generation.scheduler import MAX_PROMPTS_PER_PREFILL, Action, Changes, Prefill, Scheduler
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt
@@ -366,6 +367,7 @@ class MicroBatch:
                     f"{named('model.rs.length_params.max_length')} or raise {named('model.tensor_model_parallel_size')}"
                 )
             num_pages = max(num_pages // 2, pages_per_row + 1)
+        vacate_reserved(self._device)
         self._cache, self._last_made, self._is_limited = made, (request, num_pages), num_pages < wanted
         log.info(
             f"rollouts: {made.num_bytes / 2**20:,.0f} MiB for keys and values of {num_pages * page_size:,} tokens, of "

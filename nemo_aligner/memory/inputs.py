@@ -12,19 +12,18 @@ import transformers
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, with_text
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.device import CUDA_CONTEXT_BYTES, used_by_others
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process, started_layout
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.pretrained_config import tokenizer_path
 from nemo_aligner.log import warn_once
-from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.sizing import LONGEST_PROMPT
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.graders.classifier import BATCH_TOKENS, RewardModel
 from nemo_aligner.rewards.reward_models.loading import RewardModelFiles
 from nemo_aligner.rewards.sources import RewardSource
 
-_CONTEXT = GIB * 3 // 4  # of each process that uses a GPU
 _MEASURED = "NEMO_ALIGNER_USED_GPU_BYTES"  # passes the measurement to the ranks that the first rank starts
 _MOST_READ = 500_000  # records of a file, evenly spaced
 _FEWEST_TOKENIZED, _MOST_TOKENIZED, _MOST_BYTES = 32, 5000, 8_000_000  # of the largest records
@@ -42,12 +41,6 @@ def reserved_bytes(sources: Iterable[RewardSource], num_nodes: int) -> int:
     if is_first_process():
         os.environ[_MEASURED] = str(used_by_others())
     return max(reward_model_bytes(sources), int(os.environ.get(_MEASURED, 0)))
-
-
-def used_by_others() -> int:
-    """Return the bytes of the first GPU that other processes hold now, such as loaded reward models."""
-    free, total = torch.cuda.mem_get_info(0)
-    return max(0, total - free - torch.cuda.memory_reserved(0) - _CONTEXT)
 
 
 def reward_model_bytes(sources: Iterable[RewardSource]) -> int:
@@ -73,7 +66,7 @@ def _bytes_of_worker(source: RewardSource) -> int:
         model = transformers.AutoModelForSequenceClassification.from_config(config, dtype=config.dtype or torch.float32)
     widest = max(each.out_features for each in model.modules() if isinstance(each, torch.nn.Linear))
     activations = (options.get("batch_tokens") or BATCH_TOKENS) * 4 * widest * model.dtype.itemsize
-    return sum(each.nbytes for each in model.parameters()) + activations + _CONTEXT
+    return sum(each.nbytes for each in model.parameters()) + activations + CUDA_CONTEXT_BYTES
 
 
 def longest_prompt(

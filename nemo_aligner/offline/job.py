@@ -239,8 +239,9 @@ class Job(contextlib.ExitStack):
 
     def _layout(self, model: str) -> tuple[int, int]:
         """Return a local model's tensor- and pipeline-parallel sizes, leaving GPU memory for reward models."""
+        from nemo_aligner.device import used_by_others
         from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
-        from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes, used_by_others
+        from nemo_aligner.memory.inputs import longest_prompt, reward_model_bytes
         from nemo_aligner.offline.layout import parallel_sizes
 
         settings, config = self.settings, stored_config(config_and_tokenizer(model, self.settings.options_of(model)))

@@ -1,11 +1,13 @@
 """How much memory the engine takes for keys and values, and what it does with too little."""
 
 import logging
+import weakref
+from types import SimpleNamespace
 
 import pytest
 import torch
 
-from nemo_aligner.generation import kv_cache
+from nemo_aligner.generation import kv_cache, reserved_memory
 from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.cuda_graph import StepGraphs
 from tests.support.engine import actor, batch_of, bytes_per_page, generating, ragged_prompts, responses_of
@@ -55,6 +57,68 @@ def test_memory_that_captured_graphs_hold_is_not_usable(monkeypatch):
     assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 2740)
     monkeypatch.setattr("nemo_aligner.device.gpu_memory", lambda index: 500)  # all that torch may take
     assert kv_cache.usable_memory(torch.device("cuda", 0)) == int(0.85 * 1240)
+
+
+GIB, GPU = 2**30, torch.device("cuda", 0)
+
+
+@pytest.fixture
+def gpu(monkeypatch):
+    """A GPU of 140 GiB. Set the GiB that torch uses, that it holds unused, and that other processes hold."""
+    state = SimpleNamespace(used=10, unused=0, others=0, limit=140)
+
+    def mem_get_info(index):
+        return int((140 - 0.75 - state.used - state.unused - state.others) * GIB), 140 * GIB
+
+    monkeypatch.setattr(torch.cuda, "mem_get_info", mem_get_info)
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda index: (state.used + state.unused) * GIB)
+    monkeypatch.setattr(torch.cuda, "memory_snapshot", lambda: [segment(0, (0, 0), state.unused * GIB, 0)])
+    monkeypatch.setattr(torch.cuda, "empty_cache", lambda: setattr(state, "unused", 0))
+    monkeypatch.setattr("nemo_aligner.device.gpu_memory", lambda index: state.limit * GIB)
+    monkeypatch.setattr(reserved_memory, "_reserved", weakref.WeakKeyDictionary())
+    return state
+
+
+@pytest.mark.parametrize(
+    ("reserved", "state", "available"),
+    [
+        (None, {}, 129.25),
+        (20, {}, 109.25),
+        (20, {"unused": 30}, 109.25),
+        (20, {"others": 12}, 109.25),  # a part of what is reserved
+        (20, {"others": 20}, 109.25),
+        (20, {"others": 50}, 79.25),
+        (20, {"limit": 70}, 60),  # the rest of the GPU is left to others anyway
+        (125, {}, 4.25),
+        (500, {}, 1),
+        (500, {"others": 129}, 0.25),
+    ],
+)
+def test_the_kv_cache_leaves_reserved_memory_free(gpu, monkeypatch, reserved, state, available):
+    warnings = []
+    monkeypatch.setattr(kv_cache, "warn_once", warnings.append)
+    vars(gpu).update(state)
+    reserved_memory.reserve(owner := torch.nn.Identity(), reserved)
+    assert kv_cache.usable_memory(GPU) == int(0.85 * available * GIB)
+    assert len(warnings) == (available == 1)
+    del owner
+    assert reserved_memory.unclaimed_bytes(0) == 0
+
+
+def test_an_actor_reserves_memory_whatever_later_ones_do(gpu, tiny_nemo):
+    with_setting = load_actor(tiny_nemo, rs={"memory": {"reserved_gib": 20}})
+    reserved_memory.reserve(without := torch.nn.Identity(), None)
+    assert reserved_memory.unclaimed_bytes(0) == 20 * GIB
+    del with_setting, without
+
+
+@pytest.mark.parametrize(("used", "expected"), [(80, 30), (100, 0)])
+def test_unused_blocks_are_returned_only_if_they_occupy_reserved_memory(gpu, used, expected):
+    gpu.used, gpu.unused = used, 30
+    reserved_memory.reserve(owner := torch.nn.Identity(), 20)
+    reserved_memory.vacate_reserved(GPU)
+    assert gpu.unused == expected
+    del owner
 
 
 @pytest.mark.exhaustive

@@ -31,6 +31,7 @@ from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.need import Need
+from nemo_aligner.generation.reserved_memory import reserve
 from nemo_aligner.generation.rollouts import RolloutGenerator
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
@@ -109,6 +110,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.rs_settings: dict | None = None
         self._inference_mode = InferenceMode(self)
         self._rollout_generator = RolloutGenerator(self, GenerationSettings.of(cfg.rs.get("generation")))
+        reserve(self, OmegaConf.select(cfg, "rs.memory.reserved_gib"))
         self._packed_passes = PackedPasses(self, training)
         self.distributed_adam_offload_manager: contextlib.AbstractContextManager | None = None
         self._adam_state = StatePlacement(self, is_streamed=training.stream_adam_states)
