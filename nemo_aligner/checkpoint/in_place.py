@@ -30,7 +30,7 @@ def opened_in_place(path: str | Path, key: str = KEY) -> Iterator[Checkpoint]:
         try:
             checkpoint = stack.enter_context(_linked(path, key))
         except Exception as error:  # a damaged pickle can raise anything; the checks of the extracted files name it
-            log.info(f"the weights of {path} are not read in place: {error!r}")
+            log.debug(f"{path} is no archive whose weights can be read in place: {error!r}")
         yield checkpoint or stack.enter_context(opened(path, key))
 
 

@@ -8,8 +8,8 @@ from megatron.core.dist_checkpointing.dict_utils import dict_list_map_inplace, n
 from megatron.core.dist_checkpointing.mapping import LocalNonpersistentObject, ShardedTensor, ShardedTensorFactory
 
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
-from nemo_aligner.checkpoint.weights import reason_of
 from nemo_aligner.distributed.agreement import fail_on_all_ranks
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.rounding import rounded
 
 
@@ -17,7 +17,7 @@ def round_when_loading(model: Any, stored: StoredTensors) -> None:
     """Make the next call of `model.sharded_state_dict()` load the weights that need rounding, and not request them.
 
     That call begins megatron-core's loading, which would round to nearest. It becomes collective over all ranks, and
-    raises RuntimeError on all of them if a tensor cannot be read.
+    raises ConfigError on all of them if a tensor cannot be read.
     """
     everything = model.sharded_state_dict
 
@@ -25,7 +25,7 @@ def round_when_loading(model: Any, stored: StoredTensors) -> None:
         model.sharded_state_dict = everything
         state = everything(*args, **kwargs)
         shards = {id(part): _shards_to_round(part, stored) for part in nested_values(state)}
-        fail_on_all_ranks(lambda: _load_rounded([*itertools.chain(*shards.values())], stored), RuntimeError)
+        fail_on_all_ranks(lambda: _load_rounded([*itertools.chain(*shards.values())], stored), ConfigError)
         dict_list_map_inplace(lambda part: LocalNonpersistentObject(part.data) if shards[id(part)] else part, state)
         return state
 
@@ -54,10 +54,7 @@ def _load_rounded(shards: list[ShardedTensor], stored: StoredTensors) -> None:
     equals a bf16 export.
     """
     for name, tensor_shards in itertools.groupby(sorted(shards, key=_locate), key=lambda each: _locate(each)[0]):
-        try:
-            tensor = stored.read(name)
-        except Exception as error:  # a damaged file can raise anything
-            raise RuntimeError(f"{name}: {reason_of(error)}") from error
+        tensor = stored.read(name)
         for expert, expert_shards in itertools.groupby(tensor_shards, key=lambda each: _locate(each)[1]):
             weight = rounded(tensor[expert], torch.bfloat16, "stochastic")
             for shard in expert_shards:

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from megatron.core.dist_checkpointing.strategies.tensorstore import open_ts_array
 
-from nemo_aligner.checkpoint.weights import FILE, FOLDER, read_weights
+from nemo_aligner.checkpoint.weights import FILE, FOLDER, read_weights, reason_of
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
 from nemo_aligner.errors import ConfigError, naming
 
@@ -34,6 +34,7 @@ class StoredTensors:
             if not weights.shapes:
                 raise ConfigError("the weights are in files of several ranks; save the model with NeMo again")
         self._folder, self._shapes, self._format = folder / FOLDER, weights.shapes, weights.format
+        self._where = where
         if weights.format is None:
             self._file = torch.load(folder / FILE, map_location="cpu", mmap=True, weights_only=True)
         elif weights.format == "torch_dist":
@@ -50,11 +51,14 @@ class StoredTensors:
         self.names = [*(name for name in of_model if _LAYERS not in name), *in_layers]
 
     def read(self, name: str) -> torch.Tensor:
-        """The whole tensor, in the dtype that it is stored in."""
+        """The whole tensor, in the dtype that it is stored in. Raises ConfigError if it is damaged."""
         if self._format is None:
             return self._file[_PREFIX + name]
         read = self._read_zarr if self._format == "zarr" else self._read_torch_dist
-        return read(*self._key_and_layer(name))
+        try:
+            return read(*self._key_and_layer(name))
+        except Exception as error:  # a damaged file can raise anything
+            raise ConfigError(f"{self._where}: the weights cannot be loaded ({name}: {reason_of(error)})") from error
 
     def is_in_bf16(self, name: str) -> bool:
         """Return whether a tensor of a distributed checkpoint is stored in bf16, without reading it."""

@@ -20,9 +20,9 @@ _MESSAGES = re.compile(r"out of memory|_STATUS_ALLOC_FAILED|can't allocate memor
 _SHORTER = "shorter sequences (--max-length, and model.data.seq_length, which leaves out long prompts)"
 _ADVICE = {
     "sampling": f"set a lower model.rs.generation.max_rows_in_flight, a higher --tensor-parallel, or {_SHORTER}",
-    "training": f"set {_SHORTER}, or a higher model.rs.memory.reserved_gib, with which `megatron-rs train` plans for "
-    "less memory; unless a single sequence was too large, a lower model.rs.training.max_tokens_per_pack or "
-    "model.micro_batch_size also helps",
+    "training": f"set {_SHORTER}; unless a single sequence was too large, a lower "
+    "model.rs.training.max_tokens_per_pack or model.micro_batch_size also helps; with a higher "
+    "model.rs.memory.reserved_gib, `megatron-rs train` plans for less memory, in sampling too",
     "the optimizer step": "set model.rs.training.stream_adam_states=True, which needs trainer.precision=bf16, "
     "model.megatron_amp_O2=True and model.optim.name=mcore_distributed_optim (changing these takes a new run); or "
     "start a new run with --lora",

@@ -21,7 +21,6 @@ from nemo_aligner.generation.cuda_graph import pools_in_use
 from nemo_aligner.generation.reserved_memory import unclaimed_bytes
 from nemo_aligner.generation.state_cache import StateCache
 from nemo_aligner.layers.sublayer import KVSpec
-from nemo_aligner.log import warn_once
 from nemo_aligner.tensors import copy_rows_, lazy_zeros, to_device_async
 
 # The rest is for activations, logits and fragmentation.
@@ -111,11 +110,6 @@ def usable_memory(device: torch.device) -> int:
     available = free_gpu_memory(device.index) + cached
     if unclaimed := unclaimed_bytes(device.index):
         unreserved = torch.cuda.mem_get_info(device.index)[0] + cached - unclaimed
-        if unreserved < _LEAST_BYTES < available:
-            warn_once(
-                "model.rs.memory.reserved_gib leaves less than 1 GiB of the GPU for sampling, which is therefore slow "
-                "and takes a part of the reserved memory; lower that setting"
-            )
         available = min(available, max(unreserved, _LEAST_BYTES))
     return int(available * USABLE_SHARE)
 

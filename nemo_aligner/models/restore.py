@@ -87,7 +87,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                     building, restore_path, cfg, map_location, strict, False, trainer, validate_access_integrity
                 )
             except (CheckpointException, RuntimeError, ValueError) as error:
-                if not building.is_done:
+                if not building.is_done or isinstance(error, ConfigError):
                     raise
                 raise ConfigError(f"{checkpoint.where}: the weights cannot be loaded ({reason_of(error)})") from error
             finally:

@@ -86,5 +86,5 @@ def test_a_part_that_is_too_small_is_refused(tiny_nemo, monkeypatch):
     with opened_in_place(tiny_nemo) as checkpoint:
         stored = StoredTensors(checkpoint.folder, checkpoint.config().num_layers, checkpoint.where)
         monkeypatch.setattr(torch, "load", lambda *arguments, **options: torch.zeros(1, 1))
-        with pytest.raises(ValueError, match="do not make up its shape"):
+        with pytest.raises(ConfigError, match="do not make up its shape"):
             stored.read("embedding.word_embeddings.weight")

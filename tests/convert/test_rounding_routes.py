@@ -158,6 +158,8 @@ def test_a_damaged_tensor_is_reported_in_one_line(models, tmp_path):
     (tmp_path / "damaged.nemo").write_bytes(content.replace(b"FloatStorage", b"OtherStorage"))
     with pytest.raises(ConfigError, match=r"damaged\.nemo: the weights cannot be loaded \(.*OtherStorage"):
         loaded_in_bf16(tmp_path / "damaged.nemo")
+    with pytest.raises(ConfigError, match=r"damaged\.nemo: the weights cannot be loaded \(.*OtherStorage"):
+        nemo_to_hf.export(tmp_path / "damaged.nemo", tmp_path / "export")
 
 
 def compare_in_each_layout(rank, trained, rounded):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation import kv_cache, reserved_memory
 from nemo_aligner.generation import micro_batch as micro_batch_module
 from nemo_aligner.generation.cuda_graph import StepGraphs
@@ -94,13 +95,10 @@ def gpu(monkeypatch):
         (500, {"others": 129}, 0.25),
     ],
 )
-def test_the_kv_cache_leaves_reserved_memory_free(gpu, monkeypatch, reserved, state, available):
-    warnings = []
-    monkeypatch.setattr(kv_cache, "warn_once", warnings.append)
+def test_the_kv_cache_leaves_reserved_memory_free(gpu, reserved, state, available):
     vars(gpu).update(state)
     reserved_memory.reserve(owner := torch.nn.Identity(), reserved)
     assert kv_cache.usable_memory(GPU) == int(0.85 * available * GIB)
-    assert len(warnings) == (available == 1)
     del owner
     assert reserved_memory.unclaimed_bytes(0) == 0
 
@@ -112,13 +110,21 @@ def test_an_actor_reserves_memory_whatever_later_ones_do(gpu, tiny_nemo):
     del with_setting, without
 
 
-@pytest.mark.parametrize(("used", "expected"), [(80, 30), (100, 0)])
-def test_unused_blocks_are_returned_only_if_they_occupy_reserved_memory(gpu, used, expected):
+@pytest.mark.parametrize(("used", "expected"), [(80, 30), (100, 0), (120, 0)])
+def test_unused_blocks_are_returned_only_if_they_occupy_reserved_memory(gpu, monkeypatch, used, expected):
+    warnings = []
+    monkeypatch.setattr(reserved_memory, "warn_once", warnings.append)
     gpu.used, gpu.unused = used, 30
     reserved_memory.reserve(owner := torch.nn.Identity(), 20)
     reserved_memory.vacate_reserved(GPU)
-    assert gpu.unused == expected
+    assert gpu.unused == expected and len(warnings) == (used == 120)
     del owner
+
+
+@pytest.mark.parametrize("value", ["20GiB", -1, float("inf"), float("nan")])
+def test_reserved_memory_must_be_a_size(value):
+    with pytest.raises(ConfigError, match="must be a number of GiB"):
+        reserved_memory.reserve(torch.nn.Identity(), value)
 
 
 @pytest.mark.exhaustive
