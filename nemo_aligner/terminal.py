@@ -23,6 +23,7 @@ from rich.spinner import Spinner
 from rich.table import Column, Table
 from rich.text import Text
 
+from nemo_aligner.disk import DISK_IS_FULL
 from nemo_aligner.log import NOTE
 from nemo_aligner.words import duration_in_words
 
@@ -48,9 +49,20 @@ os.register_at_fork(before=_LOCK.acquire, after_in_parent=_LOCK.release, after_i
 Item = TypeVar("Item")
 
 
+@contextlib.contextmanager
+def _writing() -> Iterator[None]:
+    """Hold the lock for output. If that goes to a file on a full disk, the run continues, so as to save its model."""
+    with _LOCK:
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in DISK_IS_FULL:
+                raise
+
+
 def show(message: str, on: Console = console) -> None:
     """Print above the progress. In a file, a line stays one line; on a terminal, all but commands wrap at words."""
-    with _LOCK:
+    with _writing():
         _display.note_output()
         on.print(Text(_fitted(message, on), "yellow" if message.startswith(WARNING) else ""), soft_wrap=True)
 
@@ -80,7 +92,7 @@ def wrapped(line: str, width: int) -> str:
 
 def write_lines(stream: str, lines: str) -> None:
     """Write whole lines to `sys.stdout` or `sys.stderr`, by name, from any thread, above the progress."""
-    with _LOCK:
+    with _writing():
         getattr(sys, stream).write(lines)
 
 
@@ -93,7 +105,8 @@ def can_redraw() -> bool:
 
 def show_from_signal_handler(line: str) -> None:
     """In place of the progress line, and without the locks of a `print` that the signal may have interrupted."""
-    os.write(2, ("\r\x1b[K" if can_redraw() else "\n").encode() + f"{line}\n".encode())
+    with contextlib.suppress(OSError):  # a file on a full disk
+        os.write(2, ("\r\x1b[K" if can_redraw() else "\n").encode() + f"{line}\n".encode())
 
 
 class _OnTerminal(logging.Handler):
@@ -207,7 +220,7 @@ class _Display:
 
     def _run(self, live: Live | None, is_over: threading.Event) -> None:
         while not is_over.wait(_REFRESH_S):
-            with _LOCK:
+            with _writing():
                 if is_over.is_set():
                     return
                 if live is None:

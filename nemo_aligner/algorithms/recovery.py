@@ -74,10 +74,12 @@ class Recovery:
 
         def end_early(reason: str, has_saved_rollouts: bool = False) -> None:
             advance_save(callback, wait=True)
-            has_failed = getattr(getattr(callback, "background_save", None), "has_failed", False)
-            if position.step > self._saved_step or has_failed:
+            if position.step > self._saved_step or _has_failed(callback):
                 save(is_train_end=not _keeps_last_checkpoint(callback))
                 advance_save(callback, wait=True)
+            is_ahead = getattr(callback, "is_ahead_of_archive", lambda step: False)
+            if _has_failed(callback) and is_ahead(position.step):  # the weights alone may fit
+                save(is_train_end=True)
             left = _place_of_model(position.step, callback)
             is_repeated = position.step == 0 or _keeps_last_checkpoint(callback)  # or else a resumed run skips it
             if has_saved_rollouts and is_repeated:
@@ -126,6 +128,10 @@ class Recovery:
 
 def _place_of_model(step: int, callback: Any) -> str:
     return place_of_model(callback) if step > 0 else "no step is complete"
+
+
+def _has_failed(callback: Any) -> bool:
+    return getattr(getattr(callback, "background_save", None), "has_failed", False)
 
 
 def _keeps_last_checkpoint(callback: Any) -> bool:

@@ -59,6 +59,12 @@ class LoopSettings(OpenSection):
     best_can_resume: bool = Field(
         True, description="the best checkpoint includes the optimizer state; False: only weights, a third of the size"
     )
+    check_disk: bool = Field(
+        True, description="refuse a run whose final model does not fit on the disk, and warn if other files do not"
+    )
+    disk_wait_minutes: NonNegativeFloat = Field(
+        30.0, description="how long a run waits for disk space at its end, if its weights are only in memory"
+    )
     legacy_exit_codes: bool | None = Field(
         None,
         description="megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then",

@@ -1,19 +1,22 @@
 """Makes NeMo's write of a `.nemo` archive atomic."""
 
 import contextlib
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from nemo_aligner.checkpoint.in_flight import failing_on_all_ranks
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
+from nemo_aligner.compat.nemo.archive_writer import packing_in
 
 
 @contextlib.contextmanager
-def writing_atomically(path: Path) -> Iterator[Path]:
-    """Yield a staging path, and on exit rename the archive written there to `path`. Collective over all ranks.
+def writing_atomically(path: Path, model: Any) -> Iterator[Path]:
+    """Yield a staging path for `model`'s archive, and on exit rename that to `path`. Collective over all ranks.
 
     Raises:
         OSError: on every rank, if any rank could not write. An earlier file at `path` is then unchanged.
@@ -29,8 +32,11 @@ def writing_atomically(path: Path) -> Iterator[Path]:
                 # torch.save writes the first, small file on rank 0 alone, and hides a full disk in a RuntimeError.
                 (folder / "room").write_bytes(bytes(2**16))
                 (folder / "room").unlink()
-        with failing_on_all_ranks(), saving_temporary_files():
+        with failing_on_all_ranks(), saving_temporary_files(), packing_in(folder, model):
             yield folder / path.name
+            if is_first_rank:  # a checkpoint may be removed once the archive has its place
+                with (folder / path.name).open("rb") as file:
+                    os.fsync(file.fileno())
     except OSError:
         if is_first_rank:
             shutil.rmtree(folder, ignore_errors=True)

@@ -5,15 +5,16 @@ import errno
 import shutil
 import types
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from weakref import proxy
 
 import torch
 
+from nemo_aligner.disk import DISK_IS_FULL
 from nemo_aligner.log import log
 
 COUNTERS = ("step", "consumed_samples", "epoch", "rs_optimization_step")
-DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 @contextlib.contextmanager
@@ -96,18 +97,28 @@ def advance_save(callback: Any, wait: bool = False) -> None:
 def surviving_a_full_disk(callback: Any) -> Iterator[None]:
     """Roll the checkpoint `callback`'s state back if a save within the context raises an OSError.
 
-    A full disk is logged, so that training continues. Any other error is raised again.
+    A full disk is a warning, so that training continues. Any other error is raised again.
     """
     try:
         yield
     except OSError as error:
-        vars(callback).update(callback.background_save.callback_state)
-        callback.background_save.has_failed = True
+        save, best = callback.background_save, callback.best_model_path
+        vars(callback).update(save.callback_state)
+        save.has_failed, save.has_lost_best = True, best != callback.best_model_path
         if error.errno not in DISK_IS_FULL:
             raise
         if torch.distributed.get_rank() == 0:
-            last = callback.last_model_path or "none"
-            log.error(f"{error.strerror}; training continues; the last checkpoint is {last}")
+            log.warning(f"{error.strerror}; {_at_risk(callback)}")
+
+
+def _at_risk(callback: Any) -> str:
+    """Return what a failed save means for the run."""
+    last, save = callback.last_model_path, callback.background_save
+    since = f"since {Path(last).stem}" if last else "so far"
+    if save.is_last:
+        return f"this run cannot be continued without repeating the steps {since}"
+    unranked = ", and this step cannot be kept as the best" * save.has_lost_best
+    return f"a crash would now lose the steps {since}{unranked}"
 
 
 def place_of_model(callback: Any) -> str:
@@ -115,6 +126,8 @@ def place_of_model(callback: Any) -> str:
     go_on = "the same command continues from its last checkpoint"
     if not hasattr(callback, "save_nemo_on_train_end"):  # it is not NeMo's
         return go_on if getattr(callback, "save_last", True) else "nothing is saved"
+    if getattr(save := getattr(callback, "background_save", None), "has_failed", False) and save.is_last:
+        return f"the model is in {callback._format_nemo_checkpoint_name()}; the same command repeats the unsaved steps"
     if callback.save_last and callback.last_model_path:
         return go_on
     if not callback.save_last and callback.save_nemo_on_train_end:

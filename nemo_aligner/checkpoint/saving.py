@@ -8,9 +8,8 @@ checkpoints are written and when.
 import contextlib
 import copy
 import math
-import secrets
-import tempfile
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -20,11 +19,14 @@ from nemo.utils.model_utils import ckpt_to_dir
 from omegaconf import OmegaConf
 from pytorch_lightning import Trainer
 
-from nemo_aligner.checkpoint.background_save import LAST_FILE, BackgroundSave
-from nemo_aligner.checkpoint.in_flight import COUNTERS, DISK_IS_FULL, advance_save, surviving_a_full_disk
+from nemo_aligner.checkpoint.background_save import LAST_FILE, PARTIAL, BackgroundSave
+from nemo_aligner.checkpoint.full_disk import write_final_model
+from nemo_aligner.checkpoint.in_flight import COUNTERS, advance_save, failing_on_all_ranks, surviving_a_full_disk
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
+from nemo_aligner.distributed.agreement import from_first_process
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
@@ -39,8 +41,8 @@ def custom_save_ckpt_func(
 ) -> None:
     """Save the top-k and the last checkpoint through NeMo's checkpoint callback. Collective over all ranks.
 
-    On return both are on disk; within `saving_in_background` the writes are still in flight. If the disk is full, the
-    save is reported as failed, the older checkpoints stay, and the run continues.
+    On return both are on disk; within `saving_in_background` the writes are still in flight. A save that does not fit
+    beside the final model is reported as failed, the older checkpoints stay, and the run continues.
 
     Args:
         self: the `NeMoModelCheckpoint` callback.
@@ -51,7 +53,7 @@ def custom_save_ckpt_func(
 
     Raises:
         OSError: on every rank, if any rank could not write this checkpoint or the previous one.
-        ConfigError: the disk is too full for the final `.nemo`; on rank 0 or on all ranks.
+        ConfigError: the disk is too full for the final `.nemo`, and stays so; see `write_final_model`.
     """
     advance_save(self, wait=True)
     _before_save(self)
@@ -60,40 +62,101 @@ def custom_save_ckpt_func(
     }
     if not hasattr(self, "background_save"):  # the script bound this function itself
         self.background_save = BackgroundSave(trainer)
-    save = self.background_save
-    save.has_failed, save.callback_state = False, {name: copy.copy(getattr(self, name)) for name in CALLBACK_STATE}
-    with _recording(self) as (folders, obsolete):
-        why_not_ranked = _why_not_ranked(self.monitor, monitor_candidates)
+    save, step = self.background_save, pl_module.rs_trainer_state.get("step")
+    save.is_last, has_archive = is_train_end, bool(self.save_nemo_on_train_end)
+    if is_train_end and has_archive and _needs_room_of_last(self):
+        # The last checkpoint may go only once newer weights are on disk.
+        write_final_model(self, partial(_end_training, self, trainer, pl_module, step), is_only_copy=True)
+        _discard_last(self)
+        _save(self, trainer, monitor_candidates, save_top_only, has_archive_left=False)
+        if is_global_rank_zero():
+            Path(self._format_nemo_checkpoint_name()).touch()  # or `is_current` would take it for an earlier end's
+        return
+    _save(self, trainer, monitor_candidates, save_top_only, has_archive_left=has_archive)
+    if is_train_end:
+        is_only_copy = save.has_failed or not self.save_last
+        write_final_model(self, partial(_end_training, self, trainer, pl_module, step), is_only_copy)
+
+
+def _save(callback, trainer: Trainer, monitor_candidates: dict, save_top_only: bool, has_archive_left: bool) -> None:
+    """Begin to write the top-k and the last checkpoint, and wait for that unless the save is in the background."""
+    save, monitor = callback.background_save, callback.monitor
+    save.has_failed = save.has_lost_best = False
+    save.callback_state = {name: copy.copy(getattr(callback, name)) for name in CALLBACK_STATE}
+    with _recording(callback) as (folders, obsolete):
+        why_not_ranked = _why_not_ranked(monitor, monitor_candidates)
         if why_not_ranked is None:
-            self._save_topk_checkpoint(trainer, monitor_candidates)
-        elif self.save_top_k != 0:
+            callback._save_topk_checkpoint(trainer, monitor_candidates)
+        elif callback.save_top_k != 0:
             is_unvalidated = not any(name.startswith("val_") for name in monitor_candidates)
             names = ", ".join(sorted(monitor_candidates))
-            hint = "" if self.monitor in monitor_candidates else f"; the available metrics are {names}"
+            hint = "" if monitor in monitor_candidates else f"; the available metrics are {names}"
             (log.info if is_unvalidated else log.warning)(
-                f"exp_manager.checkpoint_callback_params.monitor={self.monitor} {why_not_ranked} in this step, so this "
+                f"exp_manager.checkpoint_callback_params.monitor={monitor} {why_not_ranked} in this step, so this "
                 f"checkpoint is not ranked by it{hint}"
             )
         if not save_top_only:
             # Lightning would put a zero in the name for a missing metric.
-            self._save_last_checkpoint(trainer, {self.monitor: torch.tensor(float("nan")), **monitor_candidates})
+            callback._save_last_checkpoint(trainer, {monitor: torch.tensor(float("nan")), **monitor_candidates})
     if folders:
-        with surviving_a_full_disk(self):
-            save.start(folders, obsolete, self.save_weights_only, is_train_end)
-    if is_train_end or not save.is_in_background or not save.copies:
-        advance_save(self, wait=True)
-    if is_train_end:
-        # Keep the hook from saving once more, with metrics of Lightning's loop, which does not run here.
-        self._last_checkpoint_saved = self._last_checkpoint_saved or self.last_model_path or "none"
-        val_check_interval, trainer.val_check_interval = trainer.val_check_interval, 0
-        step = pl_module.rs_trainer_state.get("step")
-        with _explaining_a_full_disk(self, trainer if save.has_failed or not self.save_last else None):
-            if self.save_best_model and self.save_nemo_on_train_end:
-                _write_archive(self, pl_module, step)
-            else:
-                _note_step(pl_module, step)
-                self.on_train_end(trainer, pl_module)
-        trainer.val_check_interval = val_check_interval
+        with surviving_a_full_disk(callback):
+            save.start(folders, obsolete, callback.save_weights_only, save.is_last, has_archive_left)
+    if save.is_last or not save.is_in_background or not save.copies:
+        advance_save(callback, wait=True)
+
+
+def _end_training(callback, trainer: Trainer, pl_module, step: int | None) -> None:
+    """Write the final `.nemo` through the callback's end hook. It may be repeated after a failure."""
+    if callback.save_best_model and callback.save_nemo_on_train_end:
+        _write_archive(callback, pl_module, step)
+        return
+    _note_step(pl_module, step)
+    # Keep the hook from saving once more, with metrics of Lightning's loop, which does not run here.
+    callback._last_checkpoint_saved = callback._last_checkpoint_saved or callback.last_model_path or "none"
+    before = trainer.val_check_interval, callback._enable_version_counter
+    trainer.val_check_interval, callback._enable_version_counter = 0, False  # it would rename an earlier archive first
+    try:
+        callback.on_train_end(trainer, pl_module)
+    finally:
+        trainer.val_check_interval, callback._enable_version_counter = before
+
+
+def _needs_room_of_last(callback: NeMoModelCheckpoint) -> bool:
+    """Return whether the final checkpoint fits only in place of the last one. Collective over all ranks."""
+    if not callback.last_model_path or callback.save_best_model:  # whose archive may have older weights
+        return False
+    last, folder, save = ckpt_to_dir(callback.last_model_path), Path(callback.dirpath), callback.background_save
+    files = [file.stat() for file in last.rglob("*")] if last.parent.resolve() == folder.resolve() else []
+    freed = sum(status.st_size for status in files if status.st_nlink == 1)  # the best checkpoint may share files
+    now, without_last = (save.lack_of_room(folder, has_archive_left=True, freed=each) for each in (0, freed))
+    return over_ranks("MAX", int(now is not None and without_last is None)) == 1
+
+
+def _discard_last(callback: NeMoModelCheckpoint) -> None:
+    """Move the last checkpoint among the incomplete ones, which the next save deletes first. Collective."""
+    last, callback.last_model_path = ckpt_to_dir(callback.last_model_path), ""
+    with failing_on_all_ranks():
+        if is_global_rank_zero():
+            (last.parent / PARTIAL).mkdir(exist_ok=True)
+            last.rename(last.parent / PARTIAL / f".{last.name}")
+
+
+def is_ahead_of_archive(self, step: int) -> bool:
+    """Return whether the run writes a final `.nemo`, and has none of this or a later step. Collective over all ranks.
+
+    Args:
+        self: the `NeMoModelCheckpoint` callback.
+    """
+    path = Path(self._format_nemo_checkpoint_name())
+    return bool(self.save_nemo_on_train_end) and from_first_process(lambda: step > steps_in_archive(path))
+
+
+def steps_in_archive(archive: Path) -> int:
+    """Return the steps that a run had done when it wrote its final `.nemo`; 0 if that is missing or does not say."""
+    try:
+        return step_of_archive(archive, RUN_STEP) or 0
+    except ConfigError:
+        return 0
 
 
 def _before_save(callback: NeMoModelCheckpoint) -> None:
@@ -112,8 +175,8 @@ def _write_archive(callback: NeMoModelCheckpoint, pl_module, step: int | None) -
 
     NeMo would load the best into the model for that, with the optimizer's state. Collective over all ranks.
     """
-    path, best = callback._format_nemo_checkpoint_name(), callback.best_model_path
-    if not (callback.save_best_model and best):
+    path, best, save = callback._format_nemo_checkpoint_name(), callback.best_model_path, callback.background_save
+    if not (callback.save_best_model and best) or (save.has_lost_best and save.is_last):
         _note_step(pl_module, step)
         pl_module.save_to(path)
         return
@@ -142,13 +205,14 @@ def is_current(archive: Path, holds_best: bool) -> bool:
     if not archive.exists() or archive.stat().st_mtime < last_saved:
         return False
     try:
-        is_of_last_step = step_of_archive(archive, RUN_STEP) in (None, _last_step(archive))  # a copy has other times
+        is_of_last_step = step_of_archive(archive, RUN_STEP) in (None, last_step(archive))  # a copy has other times
         return is_of_last_step and (step_of_archive(archive) is not None) == holds_best
     except ConfigError:  # it is damaged
         return False
 
 
-def _last_step(archive: Path) -> int | None:
+def last_step(archive: Path) -> int | None:
+    """Return the step of the newest checkpoint beside a run's `.nemo`; None if there is none."""
     last = newest_complete_checkpoint(archive.parent, settles=False)
     return None if last is None else read_counters(last)["step"]
 
@@ -172,8 +236,7 @@ def write_missing_archive(self, pl_module) -> None:
     torch.distributed.broadcast_object_list(is_missing, src=0)
     if is_missing[0]:
         _before_save(self)
-        with _explaining_a_full_disk(self):
-            _write_archive(self, pl_module, _last_step(path))
+        write_final_model(self, partial(_write_archive, self, pl_module, last_step(path)), is_only_copy=False)
 
 
 @contextlib.contextmanager
@@ -198,38 +261,3 @@ def _recording(callback: NeMoModelCheckpoint) -> Iterator[tuple[list[Path], list
     finally:
         del callback._save_checkpoint, callback._remove_checkpoint
         callback._enable_version_counter = version_counter
-
-
-@contextlib.contextmanager
-def _explaining_a_full_disk(callback: NeMoModelCheckpoint, unsaved: Trainer | None = None) -> Iterator[None]:
-    """Turn a full disk while writing the final `.nemo` into a `ConfigError`: no later save can make up for it.
-
-    Args:
-        unsaved: the trainer, if no checkpoint has its last weights. They are then written wherever there is room.
-    """
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in DISK_IS_FULL:
-            raise
-        path = Path(callback._format_nemo_checkpoint_name())
-        problem = f"{path} could not be written ({error.strerror or error})"
-        if unsaved is not None and (rescued := _rescue(unsaved, path.name)) is not None:
-            raise ConfigError(f"{problem}; the last model is in {rescued} instead: move it to a safe place") from error
-        raise ConfigError(
-            f"{problem}; make room there and in {tempfile.gettempdir()}, and start the same command again, which "
-            f"resumes from its last checkpoint, {callback.last_model_path or 'none'}"
-        ) from error
-
-
-def _rescue(trainer: Trainer, name: str) -> Path | None:
-    """Write the model as an archive in the first of a few folders that has room. Collective over all ranks."""
-    places = [Path.cwd(), Path.home()]
-    places += [Path(tempfile.gettempdir())] if trainer.num_nodes == 1 else []  # all ranks write their shards there
-    paths = [[place / f"rescued-{secrets.token_hex(4)}-{name}" for place in places]]
-    torch.distributed.broadcast_object_list(paths, src=0)
-    for path in paths[0]:
-        with contextlib.suppress(OSError):
-            trainer.lightning_module.save_to(str(path))
-            return path
-    return None

@@ -14,6 +14,7 @@ import torch
 
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
+from nemo_aligner.checkpoint.in_place import opened_in_place
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.convert import hf_to_nemo
 from nemo_aligner.convert.export import nemo_to_hf
@@ -179,7 +180,7 @@ def _is_conversion_of(source: Path, archive: Path) -> bool:
             return isinstance(model, HFFolder) and name == origin_of(model.path)["name"]
         if nemo_to_hf.differing_settings(cfg, model.config.settings()):
             return False
-        with opened(archive) as found:
+        with opened_in_place(archive) as found:
             if _of_tokenizer(nemo_to_hf.stored_tokenizer(found, archive)) != _of_tokenizer(model.tokenizer()):
                 return False
             tensors = nemo_to_hf.hf_tensors(found, model.config.family, model.config.hf.vocab_size, None)

@@ -19,7 +19,7 @@ import torch
 
 from nemo_aligner.configuration.combinations import APEX, has_package
 from nemo_aligner.configuration.command_line import configuration, exit_on_config_error
-from nemo_aligner.configuration.draft import Draft
+from nemo_aligner.configuration.draft import Choice, Draft
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import node_and_local_rank
@@ -27,7 +27,9 @@ from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.layers.dispatch import linear_attention_problem
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import origin_in_words
+from nemo_aligner.loading.pretrained import needs_conversion
 from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config, tokenizer_path
+from nemo_aligner.memory.disk_plan import DiskPlan
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, num_parameters, tokens_at_a_time
 from nemo_aligner.memory.model_size import cache_sizes
 from nemo_aligner.memory.plan import plan_in_words, plan_training, training_problem
@@ -41,6 +43,7 @@ from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.self_test.runner import checks_for_this_machine, run_checks
 from nemo_aligner.terminal import INDENT, waiting
 
+_AS_IN_TRAIN = {"exp_manager.explicit_log_dir": "run", "trainer.rs.best_can_resume": False}
 # Packages that may be missing, and what that costs.
 _ARRIVAL_MINUTES = 5  # for all processes of a self-test on several hosts
 OPTIONAL = {
@@ -130,9 +133,9 @@ def report_on_model(model: str | Path, options: ModelOptions = NO_OPTIONS) -> li
         draft.choose(for_hardware(config, draft))
         run = Sizing.of(draft.values)
         lines.append(_line(name, _training(config, run, draft.settings.model.encoder_seq_length)))
-        if scheme == "none":
-            size = memory_of_run(config, run).checkpoint
-            lines.append(_line("", f"a checkpoint takes {size / GIB:.1f} GiB of disk space"))
+        draft.choose(Choice(key, value, "as in `train`") for key, value in _AS_IN_TRAIN.items())
+        disk = DiskPlan.of(config, draft.values, Path("trained"), needs_conversion(str(model), Path("run")))
+        lines += [_line("", f"disk: {line}") for line in disk.lines()]
     return lines
 
 

@@ -32,7 +32,9 @@ from nemo_aligner.hf_weights.model_paths import is_archive
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.model_scale import rms_of_model
 from nemo_aligner.loading.origin import origin_in_words
+from nemo_aligner.loading.pretrained import needs_conversion
 from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config, tokenizer_path
+from nemo_aligner.memory.disk_plan import DiskPlan
 from nemo_aligner.memory.estimates import GIB, memory_of_run, memory_there, tokens_at_a_time
 from nemo_aligner.memory.model_size import num_in_adapters, num_with_norms
 from nemo_aligner.memory.packs import small_pack_lines
@@ -61,7 +63,7 @@ _LONGEST_TEXT = 2000  # characters
 
 
 @exit_on_config_error()
-def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = False) -> None:
+def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = False, output: Path | None = None) -> None:
     """Check a training request, and print what the run would do.
 
     On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments.
@@ -99,6 +101,11 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
         write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)
+    converts = needs_conversion(request.model, request.folder)
+    disk = DiskPlan.of(config.values.model, config.values, output, converts)
+    for line in disk.lines():
+        write(f"disk       {line}")
+    disk.check(config.values)
     if is_terminal:
         write("next       to train, leave out --dry-run; for all settings, add > run.yaml")
 
@@ -131,15 +138,14 @@ def _first_example(path: str, config: RunConfig, tokenizer: Any, tools: Environm
 
 
 def _model_and_length(request: TrainRequest, config: RunConfig) -> Iterator[str]:
-    """Yield the dry run's output lines on the model, the memory and disk it needs, and the run's length."""
+    """Yield the dry run's output lines on the model, the memory it needs, and the run's length."""
     model, run, loop = config.values.model, Sizing.of(config.values), config.settings.trainer.rs
     yield from model_lines(request.model, num_with_norms(model), num_in_adapters(model, run.lora), run, is_exact=False)
     yield from small_pack_lines(model, run)
     needed = memory_of_run(model, run)
     yield (
         f"needs      about {needed.in_training(tokens_at_a_time(run), run.streams) / GIB:.1f} of "
-        f"{memory_there(run) / GIB:.1f} GiB of memory{' per GPU' if run.on_gpu else ''}, and "
-        f"{max(0.1, needed.checkpoint / GIB):.1f} GiB of disk per checkpoint"
+        f"{memory_there(run) / GIB:.1f} GiB of memory{' per GPU' if run.on_gpu else ''}"
     )
     limits = [counted(loop.max_steps, "step") if loop.max_steps >= 0 else counted(loop.max_epochs, "epoch")]
     limits = [] if loop.max_minutes and loop.max_steps == STEPS_OF_A_BUDGET else limits
@@ -223,6 +229,5 @@ def _memory(config: RunConfig) -> Iterator[str]:
         **({"copy for faster sampling, if it fits": needed.reordered} if needed.reordered else {}),
         **({"reward models and other processes": reserved * GIB} if reserved else {}),
         "available": memory_there(run),
-        "one checkpoint on disk": needed.checkpoint,
     }
     yield from (f"  {name:36}{size / GIB:8.1f} GiB" for name, size in sizes.items())

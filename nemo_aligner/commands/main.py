@@ -161,7 +161,7 @@ def _check_and_train(
             with _starting():
                 from nemo_aligner.commands.dry_run import dry_run
 
-            return dry_run(request, user_code, flags.with_prompt)
+            return dry_run(request, user_code, flags.with_prompt, output)
         if (config := before_long_preparation(model, request.folder, request.options)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first

@@ -12,7 +12,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import torch
 
-from nemo_aligner.checkpoint.saving import is_current
+from nemo_aligner.checkpoint.saving import is_current, last_step, steps_in_archive
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.draft import Draft
@@ -87,6 +87,11 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         mention_usage(trained, folder.export_options.with_prompt)
         _export(folder, settings, archive)
         return
+    if stored.has_work_left and (num_steps := steps_in_archive(folder.archive)) > stored.step:
+        log.warning(
+            f"{folder.archive} has the model of step {num_steps}, but no checkpoint does, so this run trains from step "
+            f"{stored.step} and then replaces it; to keep it, stop now and give it as the model of another --run"
+        )
     start = _Start(folder, stored, resolution, is_legacy, inputs)
     start.trainer_class, start.model_class = subclasses
     torch.multiprocessing.set_start_method("spawn", force=True)
@@ -148,8 +153,11 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     if not is_first_process():
         return
     safe = f"the trained model is in {folder.archive}"
+    advice = "the same command or `megatron-rs convert` exports it"
+    if steps_in_archive(folder.archive) > (last_step(folder.archive) or 0):
+        advice = "export it with `megatron-rs convert`; this command would train again, for lack of a checkpoint"
     try:
-        with failing("the same command or `megatron-rs convert` exports it"), waiting("exporting the model"):
+        with failing(advice), waiting("exporting the model"):
             place = folder.export(partial(_write_folder, folder, settings, base))
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None

@@ -21,6 +21,7 @@ from nemo_aligner.chat.preamble import split_preamble
 from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
+from nemo_aligner.compat.nemo.archive_writer import packing_in
 from nemo_aligner.convert.card_metadata import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
@@ -32,6 +33,7 @@ from nemo_aligner.convert.peft_merge import merge
 from nemo_aligner.convert.source_config import SourceConfig
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.convert.untrained_token import replace_if_untrained_
+from nemo_aligner.disk import DISK_IS_FULL, free_bytes, size_in_words
 from nemo_aligner.hf_weights.adapter_files import ExpertLayout
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
@@ -157,9 +159,24 @@ def _convert(
                 OmegaConf.update(model.cfg, NEW_EMBEDDING, True, force_add=True)
             # These two settings are for the conversion only.
             model.cfg.use_cpu_initialization, model.cfg.perform_initialization = False, True
-        with saving_temporary_files():
-            model.save_to(str(Path(folder, output_path.name)))
+        _save(model, Path(folder, output_path.name), output_path.parent)
         Path(folder, output_path.name).replace(output_path)
+
+
+def _save(model: MegatronGPTModel, archive: Path, shown: Path) -> None:
+    """Write the model's archive. Raises ValueError, which names the folder `shown`, if its disk is too full."""
+    free = free_bytes(archive)
+    size = sum(x.nbytes for x in model.parameters()) + sum(x.stat().st_size for x in archive.parent.iterdir())
+    try:
+        with saving_temporary_files(), packing_in(archive.parent, model):
+            model.save_to(str(archive))
+    except OSError as error:
+        if error.errno not in DISK_IS_FULL:
+            raise
+        raise ValueError(
+            f"the converted model needs {size_in_words(size)} in {shown}, where {size_in_words(free)} are free; make "
+            "room, or use a folder on a larger disk"
+        ) from error
 
 
 def _prepare_end_of_turn(model: MegatronGPTModel, tokenizer: PreTrainedTokenizerFast, token: int) -> bool:

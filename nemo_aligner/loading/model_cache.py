@@ -21,7 +21,7 @@ from nemo_aligner.storage.checksums import checksums
 from nemo_aligner.stored_files import write_atomically
 
 MAX_MODELS = 4
-# A conversion needs two copies at its peak, and float32 doubles the size of most published weights.
+# Float32 doubles the size of most published weights, and the rest is left for a run's copy and for its results.
 _FREE_SPACE_PER_BYTE = 6
 _ABANDONED_AFTER_S = 24 * 3600
 _ARCHIVE, _WARNINGS, _CHECKSUMS = "model.nemo", "warnings.json", "checksums"

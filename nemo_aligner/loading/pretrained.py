@@ -107,6 +107,11 @@ def archive_for_run(model: str | Path, run: Path, options: ModelOptions = NO_OPT
     return kept
 
 
+def needs_conversion(model: str, run: Path) -> bool:
+    """Return whether a run has yet to write its own archive of the model that it starts from."""
+    return not (_kept_archive(model, run).exists() or is_archive(local_model(model, needs_weights=False)))
+
+
 def check_options_for_run(model: str, run: Path, options: ModelOptions) -> None:
     """As `check_options`, unless the run has converted its model with these."""
     if options != NO_OPTIONS and not _is_final(_kept_archive(model, run), model, run, options):

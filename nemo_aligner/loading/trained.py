@@ -5,7 +5,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters, read_run_state
+from nemo_aligner.checkpoint.saving import steps_in_archive
 from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.configuration.run_settings import PRETRAINED
 from nemo_aligner.convert.export import nemo_to_hf
@@ -28,13 +29,19 @@ def model_of_run(run: Path, quiet: bool = False) -> Path:
         ConfigError: if the run has not saved a model yet.
     """
     best, say = best_checkpoint(run), log.info if quiet else note
+    archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
+    last = newest_complete_checkpoint(run / "checkpoints", settles=False)
+    # A full disk may have left the last steps without a checkpoint.
+    is_archive_ahead = bool(archives and last and steps_in_archive(archives[-1]) > read_counters(last)["step"])
     if best is not None:
         state = read_run_state(best)
         step = step_name(state["step"], (state.get("settings") or {}).get("model.rs.sft_steps") or 0)
         say(f"model      {run}: its best checkpoint in validation, from {step}")
+        if is_archive_ahead and not quiet:
+            log.warning(f"the last steps of {run} have no checkpoint, and may be better; their model is {archives[-1]}")
         return best
-    archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
-    last = newest_complete_checkpoint(run / "checkpoints", settles=False) or next(reversed(archives), None)
+    if archives and (last is None or is_archive_ahead):
+        last = archives[-1]
     if last is None:
         raise ConfigError(f"{run}: this run has not saved a model yet")
     say(f"model      {run}: its last checkpoint, {last.name}; it has no best one")

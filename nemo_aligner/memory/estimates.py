@@ -4,16 +4,12 @@ The bytes per parameter are the sizes of what is stored; those per token are of 
 backward pass (layers/fused_layer.py).
 """
 
-import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 
-from nemo_aligner.checkpoint.background_save import bytes_left_over
 from nemo_aligner.device import gpu_memory
 from nemo_aligner.generation.pacing import BYTES_PER_LOGIT, PREFILL_STEP, concurrent_sequences
 from nemo_aligner.generation.sampling import FILTER_BYTES
-from nemo_aligner.log import log
 from nemo_aligner.memory.model_size import (
     cache_sizes,
     mlp_inner,
@@ -190,20 +186,3 @@ def on_host(needed: RunMemory, run: Sizing) -> int:
     """Bytes of a machine's memory for the state and the reference weights of all its GPUs."""
     offloads = needed.on_gpu and run.offloads and kind_of(run.optimizer).is_distributed
     return (needed.state * offloads + needed.reference * needed.on_gpu) * run.devices
-
-
-def check_disk(folder: Path, needed: RunMemory) -> None:
-    """Warn if the run's checkpoints will not fit."""
-    folder = folder.absolute()
-    free = shutil.disk_usage(next(path for path in (folder, *folder.parents) if path.exists())).free
-    free += bytes_left_over(folder / "checkpoints")
-    takes = f"a checkpoint takes {needed.checkpoint / GIB:.0f} GiB, and there are {free / GIB:.0f} for {folder}"
-    if free < needed.checkpoint:
-        log.warning(
-            f"{takes}: this run will save none, and could not resume if it were stopped; give a folder on a larger disk"
-        )
-    elif free < 2 * needed.checkpoint and not (folder / "checkpoints").exists():
-        log.warning(
-            f"{takes}: only the first will be saved, as it stays until the next is complete; give a folder on a larger "
-            "disk"
-        )

@@ -6,7 +6,6 @@
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
 
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.configuration.combinations import EP, PP, TP, split_sizes
@@ -236,7 +235,7 @@ def as_typed(settings: Settings) -> str:
 
 
 def check_room(config: Mapping) -> None:
-    """Reject a run that cannot fit in memory, and warn if it may run out of GPU memory or disk space.
+    """Reject a run that cannot fit in memory, and warn if it may run out of GPU memory.
 
     `config` is the run's whole config, with the model's own config merged in.
 
@@ -256,9 +255,6 @@ def check_room(config: Mapping) -> None:
             f"training on {num_tokens} tokens at a time may take {peak / GIB:.1f} GiB, and a GPU has "
             f"{there / GIB:.1f}{_beside_others(run)}; if it does, set {fix}"
         )
-    manager = config["exp_manager"]
-    if manager["create_checkpoint_callback"]:
-        memory.check_disk(Path(manager.get("explicit_log_dir") or manager.get("exp_dir") or "."), needed)
 
 
 def plan_in_words(run: Sizing) -> str:

@@ -20,7 +20,7 @@ from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.checkpoint.background_save import BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
-from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, write_missing_archive
+from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, is_ahead_of_archive, write_missing_archive
 from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.configuration.config import resolve_in_place
 from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT
@@ -276,6 +276,7 @@ def add_custom_checkpoint_callback(ptl_trainer: Trainer, ptl_model, best_can_res
             callback.background_save = BackgroundSave(ptl_trainer, best_can_resume)
             callback.custom_save = functools.partial(custom_save_ckpt_func, callback, ptl_trainer, ptl_model)
             callback.write_missing_archive = functools.partial(write_missing_archive, callback, ptl_model)
+            callback.is_ahead_of_archive = functools.partial(is_ahead_of_archive, callback)
             return callback
     return FakeCheckpointCallback()
 
@@ -287,7 +288,7 @@ class CustomLoggerWrapper:
     """
 
     def __init__(self, loggers):
-        self.loggers = loggers
+        self.loggers, self._warnings = loggers, set()
 
     def apply_fn(self, name_of_fn: str, *args, **kwargs) -> None:
         for logger in self.loggers:
@@ -299,7 +300,9 @@ class CustomLoggerWrapper:
                 cause = error if isinstance(error, OSError) else error.__cause__  # Lightning blames the logged value
                 if not isinstance(cause, OSError):
                     raise
-                log.warning(f"{type(logger).__name__}.{name_of_fn}: {cause}")
+                if (message := f"{type(logger).__name__}.{name_of_fn}: {cause}") not in self._warnings:
+                    self._warnings.add(message)
+                    log.warning(message)
 
     def log_metrics(self, metrics: dict, step: int | None = None, prefix: str = "") -> None:
         self.apply_fn("log_metrics", {f"{prefix}{key}": value for key, value in metrics.items()}, step=step)

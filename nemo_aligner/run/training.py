@@ -47,6 +47,7 @@ from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import archive_for_run
+from nemo_aligner.memory.disk_plan import DiskPlan
 from nemo_aligner.memory.plan import check_room
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
@@ -159,10 +160,13 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
             check_room(config.values)
             hosts = check_hosts(config)
             join_started_processes(trainer)
+            disk = DiskPlan.of(config.values.model, config.values, supervisor.output)
+            if is_first_process():
+                disk.check(config.values)
         if (known_dir := config.settings.exp_manager.explicit_log_dir) is not None:
             supervisor.lock(known_dir)  # must come before an earlier start's logs are moved
         with supervisor.started(rules):
-            return _train(config, for_nemo, trainer, user_code, supervisor, hosts)
+            return _train(config, for_nemo, trainer, user_code, supervisor, hosts, disk)
 
 
 def _check_checkpoint(cfg: DictConfig) -> None:
@@ -223,9 +227,12 @@ def _train(
     user_code: UserCode,
     supervisor: Supervisor,
     hosts: HostReport,
+    disk: DiskPlan,
 ) -> bool:
     rs_trainer, log_dir = _set_up(config, for_nemo, trainer, user_code, supervisor)
     rs_trainer.monitor.rollout_log.sends_validation = bool(hosts.without_folder)
+    if (save := getattr(rs_trainer.ckpt_callback, "background_save", None)) is not None:
+        save.export_bytes, save.wait_minutes = disk.export_beside_run, config.settings.trainer.rs.disk_wait_minutes
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():

@@ -1,7 +1,6 @@
 """Locks the folder of a command's run or job, from its first check until it exits. Does not import torch."""
 
 import contextlib
-import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +8,7 @@ from types import TracebackType
 
 from typing_extensions import Self
 
+from nemo_aligner.disk import DISK_IS_FULL
 from nemo_aligner.errors import CommandFailed, ConfigError, OutputDisplaced
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.log import log
@@ -25,7 +25,7 @@ def explaining_a_full_disk(advice: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        if error.errno not in DISK_IS_FULL:
             raise
         raise CommandFailed(f"the disk is full; make room, and {advice}") from None
 

@@ -10,21 +10,22 @@ import os
 import shutil
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from megatron.core.dist_checkpointing.strategies import filesystem_async
-from nemo.core.connectors.save_restore_connector import SaveRestoreConnector
 from nemo.utils import AppState, exp_manager
 from torch.distributed.checkpoint.api import CheckpointException
 
-from nemo_aligner.checkpoint import background_save, resuming, saving
+from nemo_aligner.checkpoint import background_save, full_disk, resuming, saving
 from nemo_aligner.checkpoint.background_save import PARTIAL, BackgroundSave, HostMemory, is_complete
-from nemo_aligner.checkpoint.in_flight import advance_save, saving_in_background
+from nemo_aligner.checkpoint.in_flight import COUNTERS, advance_save, saving_in_background
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
 from nemo_aligner.checkpoint.saving import CALLBACK_STATE
 from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
+from nemo_aligner.compat.nemo import archive_writer
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.run.policy import load_policy
@@ -276,7 +277,7 @@ def test_host_memory_that_is_too_small_grows_once():
 @pytest.fixture
 def complaints(monkeypatch):
     lines = []
-    monkeypatch.setattr(log, "error", lines.append)
+    monkeypatch.setattr(log, "warning", lines.append)
     return lines
 
 
@@ -332,16 +333,16 @@ def test_a_full_disk_leaves_the_checkpoints_and_the_books_as_they_were(run, tmp_
     assert names(tmp_path) == {"1", "1-last"} and not (tmp_path / PARTIAL).exists()
     assert {name: getattr(run.callback, name) for name in CALLBACK_STATE} == books
     (line,) = complaints
-    assert "rank 0: [Errno 28] No space left on device; training continues; the last checkpoint is" in line
-    assert "step=1-" in line
+    assert "rank 0: [Errno 28] No space left on device; a crash would now lose the steps since" in line
+    assert "step=1-" in line and line.endswith("this step cannot be kept as the best")
     run.save(val_global_rewards=1.0)
     assert names(tmp_path) == {"3", "3-last"}
 
 
-@pytest.mark.parametrize("where", ["weights", "archive", "temporary folder"])
+@pytest.mark.parametrize("where", ["weights", "archive", "move"])
 def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp_path, monkeypatch, where):
     def fail(*args, **kwargs):
-        raise FULL if where != "temporary folder" else shutil.Error([("here", "there", str(FULL))])
+        raise FULL if where != "move" else shutil.Error([("here", "there", str(FULL))])
 
     run.save(val_global_rewards=0.0)
     before, last = sorted(tmp_path.iterdir()), run.callback.last_model_path
@@ -349,7 +350,7 @@ def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp
         if where == "weights":
             full.setattr(filesystem_async, "_write_item", fail)
         elif where == "archive":
-            full.setattr(SaveRestoreConnector, "_make_nemo_file_from_folder", fail)
+            full.setattr(archive_writer, "_move_content", fail)
         else:
             full.setattr(shutil, "move", fail)
         with pytest.raises(ConfigError) as refused:
@@ -372,10 +373,94 @@ def test_a_model_that_fits_nowhere_in_its_folder_is_saved_elsewhere(run, tmp_pat
         make_folder(path, *args, **kwargs)
 
     monkeypatch.setattr(Path, "mkdir", on_a_full_disk)
+    monkeypatch.setattr(run.callback.background_save, "wait_minutes", 0.01)
     with pytest.raises(ConfigError, match="the last model is in") as failure:
         run.callback.custom_save(monitor_candidates={"step": torch.tensor(1)}, is_train_end=True)
     (rescued,) = Path.cwd().iterdir()
     assert str(rescued) in str(failure.value) and step_of_archive(rescued, RUN_STEP) == 1
+
+
+def bytes_in(folder: Path) -> int:
+    return sum({(status := file.stat()).st_ino: status.st_size for file in folder.rglob("*")}.values())
+
+
+def limit_disk(monkeypatch, folder: Path, size: int) -> None:
+    """Make the folder's file system report this size, of which only the folder's files take a part."""
+    usage = shutil.disk_usage(folder)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=size - bytes_in(folder)))
+
+
+def end(run, **metrics):
+    run.step += 1
+    candidates = {name: torch.tensor(value) for name, value in ({"step": run.step} | metrics).items()}
+    counters = {name: torch.tensor(0) for name in COUNTERS}
+    run.callback.custom_save(monitor_candidates=counters | candidates, is_train_end=True)
+    return Path(run.callback._format_nemo_checkpoint_name())
+
+
+@pytest.mark.parametrize(
+    ("spare", "export", "is_saved"), [(0, 0, True), (-1, 0, False), (0, 9, False), (0, 2**40, True)]
+)
+def test_a_checkpoint_leaves_room_for_the_archive_and_for_an_export_that_fits(
+    run, tmp_path, monkeypatch, complaints, spare, export, is_saved
+):
+    run.save(val_global_rewards=0.0)
+    save, size = run.callback.background_save, bytes_in(next(tmp_path.glob("*-last")))
+    monkeypatch.setattr(save, "export_bytes", export)
+    monkeypatch.setattr(background_save, "free_bytes", lambda path: size + save.archive_bytes + spare)
+    run.save(val_global_rewards=1.0)
+    assert names(tmp_path) == ({"2", "2-last"} if is_saved else {"1", "1-last"}) and not (tmp_path / PARTIAL).exists()
+    assert len(complaints) == (not is_saved)
+
+
+def test_the_estimates_are_close_to_what_is_written(run, tmp_path, monkeypatch):
+    sizes, save = [], run.callback.background_save
+    monkeypatch.setattr(save, "lack_of_room", lambda folder, has_archive_left, size: sizes.append(size))
+    run.save(val_global_rewards=0.0)
+    assert 0 < bytes_in(next(tmp_path.glob("*-last"))) - sizes[0] < 2**19
+    run.callback.write_missing_archive()
+    assert 0 < save.archive_bytes - Path(run.callback._format_nemo_checkpoint_name()).stat().st_size < 2**21
+
+
+@pytest.mark.parametrize("archive_fails", [False, True])
+def test_the_last_checkpoint_makes_room_only_once_the_archive_is_written(run, tmp_path, monkeypatch, archive_fails):
+    def fail(*args, **kwargs):
+        raise FULL
+
+    run.save()
+    save = run.callback.background_save
+    limit_disk(monkeypatch, tmp_path, 3 * bytes_in(tmp_path) // 2 + save.archive_bytes)
+    monkeypatch.setattr(save, "wait_minutes", 0)
+    if archive_fails:
+        monkeypatch.setattr(archive_writer, "_move_content", fail)
+        with pytest.raises(ConfigError, match=r"the last weights are lost; .*step=1-"):
+            end(run)
+    else:
+        assert saving.is_current(end(run), holds_best=False)
+    assert read_counters(newest_complete_checkpoint(tmp_path))["step"] == (1 if archive_fails else 2)
+
+
+def test_the_end_waits_for_room_while_the_weights_are_only_in_memory(run, tmp_path, monkeypatch, complaints):
+    write, free, usage = filesystem_async._write_item, [0], shutil.disk_usage(tmp_path)
+
+    def write_if_free(*args, **kwargs):
+        if not free[0]:
+            raise FULL
+        return write(*args, **kwargs)
+
+    monkeypatch.setattr(filesystem_async, "_write_item", write_if_free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=free[0]))
+    monkeypatch.setattr(full_disk, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: free.insert(0, 2**30)))
+    assert step_of_archive(end(run), RUN_STEP) == 1
+    assert "cannot be continued" in complaints[0] and "MiB are missing" in complaints[1] and len(complaints) == 2
+
+
+def test_best_means_the_last_model_if_that_is_better_and_has_no_checkpoint(run, tmp_path, monkeypatch):
+    run.save(val_global_rewards=0.0)
+    monkeypatch.setattr(run.callback, "save_best_model", True)
+    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path) + run.callback.background_save.archive_bytes)
+    assert step_of_archive(end(run, val_global_rewards=-1.0)) == 1
+    assert step_of_archive(end(run, val_global_rewards=1.0)) is None
 
 
 def test_an_archive_of_an_earlier_step_is_written_again_whatever_its_time(run):
@@ -406,7 +491,7 @@ def test_a_disk_that_fills_up_at_the_end_keeps_the_last_checkpoint(run, tmp_path
     def fail(*args, **kwargs):
         raise FULL
 
-    monkeypatch.setattr(SaveRestoreConnector, "_make_nemo_file_from_folder", fail)
+    monkeypatch.setattr(archive_writer, "_move_content", fail)
     with pytest.raises(ConfigError, match=r"could not be written \(No space left on device\); .*step=1-.*-last"):
         run.save(is_train_end=True, val_global_rewards=0.0)
     assert names(tmp_path) == {"1", "1-last"} and not list(tmp_path.glob(".*"))

@@ -72,9 +72,9 @@ def beside_a_failing_rank(run, error: OSError | None) -> dict:
     def fail(*args, **kwargs):
         raise error
 
-    write_item, complain = filesystem_async._write_item, saving.log.error
+    write_item, complain = filesystem_async._write_item, saving.log.warning
     found = {"before": steps(run), "message": None, "complaints": []}
-    saving.log.error = found["complaints"].append
+    saving.log.warning = found["complaints"].append
     if error is not None:
         filesystem_async._write_item = fail
         background_save.open = fail  # for common.pt, which rank 0 writes first
@@ -87,7 +87,7 @@ def beside_a_failing_rank(run, error: OSError | None) -> dict:
     if error is not None:
         filesystem_async._write_item = write_item
         del background_save.open
-    saving.log.error = complain
+    saving.log.warning = complain
     found["after"] = steps(run)
     books = [*run.callback.best_k_models, run.callback.last_model_path]
     found["books"] = sorted(int(Path(path).name.split("step=")[1].split("-")[0]) for path in books)

@@ -312,8 +312,8 @@ def test_a_full_disk_is_reported_and_survived(workplace, zygote, undisturbed):
     complaints = [line for line in (workplace / "full.log").read_text().splitlines() if "could not be written" in line]
     # two steps fail to write their last checkpoint, and their best one if they improve on the step before
     assert 2 <= len(complaints) <= 4
-    assert all("training continues; the last checkpoint is" in line and "step=1-" in line for line in complaints)
-    assert "has room for 5 of" in complaints[0] and "No space left on device" in complaints[-1]
+    assert all("a crash would now lose the steps since" in line and "step=1-" in line for line in complaints)
+    assert "0 MiB are free beside the final model" in complaints[0] and "No space left on device" in complaints[-1]
     checkpoints = workplace / "full/checkpoints"
     assert read_counters(newest_complete_checkpoint(checkpoints))["step"] == NUM_STEPS
     assert len(list(checkpoints.glob("*-last"))) == 1

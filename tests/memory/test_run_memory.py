@@ -4,6 +4,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.memory import estimates as memory
 from nemo_aligner.memory.estimates import GIB, memory_of_run, num_parameters
 from nemo_aligner.memory.plan import check_room, plan_training
@@ -104,14 +105,13 @@ def test_a_lora_checkpoint_holds_only_the_adapters():
 
 @pytest.fixture
 def machine(monkeypatch):
-    """Set the GiB of a GPU and of the disk; returns the warnings."""
+    """Set the GiB of a GPU and of the host; returns the warnings."""
     warnings = []
-    monkeypatch.setattr(memory.log, "warning", warnings.append)
+    monkeypatch.setattr(log, "warning", warnings.append)
 
-    def of(gpu: float, disk: float = 1000, host: float = 1000):
+    def of(gpu: float, host: float = 1000):
         monkeypatch.setattr(memory, "host_memory", lambda: host * GIB)
         monkeypatch.setattr(memory, "gpu_memory", lambda index: gpu * GIB)
-        monkeypatch.setattr(memory.shutil, "disk_usage", lambda path: type("Usage", (), {"free": disk * GIB}))
         return warnings
 
     return of
@@ -180,28 +180,9 @@ def test_parallel_experts_are_held_in_part_and_gathered_whole():
     assert needed.held == 6 * (num_parameters(QWEN3_30B_A3B) - of_experts * 7 // 8)
 
 
-def test_what_a_killed_save_has_left_counts_as_free(machine, tmp_path):
-    (partial := tmp_path / "checkpoints" / ".partial" / "step=2").mkdir(parents=True)
-    with (partial / "weights").open("wb") as file:
-        file.truncate(GIB)
-    (partial / "the same").hardlink_to(partial / "weights")
-    warnings = machine(gpu=140, disk=64)
-    check_room(run_config(LLAMA_8B, tmp_path, stream_adam_states=True))
-    assert "there are 65 for" in warnings[0]
-
-
-def test_what_may_not_fit_is_said(machine, tmp_path):
+def test_what_may_not_fit_is_said(machine):
     warnings = machine(gpu=140)
     check_room(run_config(LLAMA_8B))
     assert len(warnings) == 1 and warnings[0].endswith("set model.rs.training.stream_adam_states=True")
     check_room(run_config(LLAMA_8B, stream_adam_states=True))
     assert len(warnings) == 1
-    machine(gpu=140, disk=64)
-    check_room(run_config(LLAMA_8B, tmp_path / "not" / "there", stream_adam_states=True))
-    assert "a checkpoint takes 105 GiB, and there are 64 for" in warnings[1] and "will save none" in warnings[1]
-    machine(gpu=140, disk=200)
-    check_room(run_config(LLAMA_8B, tmp_path, stream_adam_states=True))
-    assert "a checkpoint takes 105 GiB, and there are 200 for" in warnings[2] and "only the first" in warnings[2]
-    (tmp_path / "checkpoints").mkdir()  # with one that the next takes the place of
-    check_room(run_config(LLAMA_8B, tmp_path, stream_adam_states=True))
-    assert len(warnings) == 3

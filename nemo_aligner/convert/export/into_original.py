@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from nemo_aligner.chat.preamble import split_preamble
-from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.checkpoint.in_place import opened_in_place
 from nemo_aligner.compat.transformers.configs import with_proportional_rope
 from nemo_aligner.convert.card_metadata import is_our_card
 from nemo_aligner.convert.export.config import add_end_of_turn
@@ -79,7 +79,7 @@ def export_into_original(
     if not isinstance(source, HFFolder) or source.is_mxfp4:
         raise ConfigError(f"--original: {original} is in MXFP4 or a GGUF file; export without --original")
     with (
-        opened(archive_path, key="--input") as archive,
+        opened_in_place(archive_path, key="--input") as archive,
         appearing_at(output_path) as folder,
     ):
         cfg = archive.config()

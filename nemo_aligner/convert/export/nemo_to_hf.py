@@ -19,7 +19,8 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
-from nemo_aligner.checkpoint.archive import ORIGINAL_FILES, Checkpoint, opened
+from nemo_aligner.checkpoint.archive import ORIGINAL_FILES, Checkpoint
+from nemo_aligner.checkpoint.in_place import opened_in_place
 from nemo_aligner.checkpoint.stored_tensors import StoredTensors
 from nemo_aligner.compat.transformers.configs import build_config
 from nemo_aligner.convert.config_values import GLOBAL_HEAD_KEYS, ROPE_KEYS, flat_values
@@ -85,7 +86,7 @@ def export(
     archive_path, output_path = Path(archive_path), Path(output_path)
     check_is_new(output_path)
     with (
-        opened(archive_path, key="--input") as archive,
+        opened_in_place(archive_path, key="--input") as archive,
         appearing_at(output_path) as folder,
     ):
         cfg = archive.config()

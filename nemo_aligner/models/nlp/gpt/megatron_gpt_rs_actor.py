@@ -523,7 +523,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Atomically write a `.nemo` archive of the model, or of its adapters. Collective, as is an OSError."""
         self._is_saving_archive = True
         try:
-            with writing_atomically(Path(save_path)) as staged:
+            with writing_atomically(Path(save_path), self) as staged:
                 super().save_to(str(staged))
         finally:
             self._is_saving_archive = False

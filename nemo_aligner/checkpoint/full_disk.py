@@ -1,0 +1,91 @@
+"""Keeps a run's last weights if the disk is full at its end: waits for room, or else saves them in another folder."""
+
+import contextlib
+import secrets
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nemo_aligner.disk import DISK_IS_FULL, free_bytes, size_in_words
+from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.distributed.termination import stop_signal
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
+from nemo_aligner.terminal import waiting
+
+_POLL_S = 1.0
+_RETRY_S = 60.0  # even if no more space is reported, as the limit may be a quota
+
+
+def write_final_model(callback: Any, write: Callable[[], None], is_only_copy: bool) -> None:
+    """Call `write`, which writes the final `.nemo`, and deal with a full disk. Collective over all ranks.
+
+    Args:
+        callback: the `NeMoModelCheckpoint` callback.
+        is_only_copy: no checkpoint has the weights. A failed write is then repeated for a limited time, unless the run
+            is asked to stop, and after that the weights are written wherever there is room.
+
+    Raises:
+        ConfigError: if the disk stays too full, with the place of the newest weights.
+    """
+    path, save, deadline = Path(callback._format_nemo_checkpoint_name()), callback.background_save, None
+    while (error := _failure_of(write)) is not None:
+        needed, free = save.archive_bytes, free_bytes(path)
+        shortage = f"it needs {size_in_words(needed)}, and {size_in_words(free)} are free"
+        missing = f"{size_in_words(max(2**20, needed - free))} are missing" if free < needed else "check your quota"
+        problem = f"{path} could not be written ({error.strerror or error}): {shortage}"
+        if deadline is None:
+            deadline = time.monotonic() + 60 * save.wait_minutes * is_only_copy
+            if is_only_copy and save.wait_minutes and not stop_signal.is_set():
+                log.warning(
+                    f"{problem}; {missing}. The trained weights are only in memory, so make room now: the run waits "
+                    f"for up to {save.wait_minutes:g} min (trainer.rs.disk_wait_minutes)"
+                )
+        if _wait_for_room(path, max(needed, free + 1), deadline):
+            continue
+        if is_only_copy and (rescued := _rescue(save.trainer, path.name)) is not None:
+            raise ConfigError(f"{problem}; the last model is in {rescued} instead: move it to a safe place") from error
+        lost = "the last weights are lost; " * is_only_copy
+        raise ConfigError(
+            f"{problem}; {lost}make room, and start the same command again, which resumes from its last checkpoint, "
+            f"{callback.last_model_path or 'none'}"
+        ) from error
+
+
+def _failure_of(write: Callable[[], None]) -> OSError | None:
+    """Call `write`, and return its error if the disk is full."""
+    try:
+        write()
+    except OSError as error:
+        if error.errno not in DISK_IS_FULL:
+            raise
+        return error
+    return None
+
+
+@waiting("waiting for disk space")
+def _wait_for_room(path: Path, num_bytes: float, deadline: float) -> bool:
+    """Wait until another attempt is worthwhile, and return whether there is time for it. Collective over all ranks."""
+    retry_at = min(time.monotonic() + _RETRY_S, deadline - _POLL_S)
+    while not over_ranks("MAX", int(time.monotonic() >= deadline or stop_signal.is_set())):
+        time.sleep(_POLL_S)
+        if over_ranks("MAX", int(time.monotonic() >= retry_at or free_bytes(path) >= num_bytes)):
+            return True
+    return False
+
+
+def _rescue(trainer: Any, name: str) -> Path | None:
+    """Write the model as an archive in the first of a few folders that has room. Collective over all ranks."""
+    places = [Path.cwd(), Path.home()]
+    places += [Path(tempfile.gettempdir())] if trainer.num_nodes == 1 else []  # all ranks write their shards there
+    paths = [[place / f"rescued-{secrets.token_hex(4)}-{name}" for place in places]]
+    torch.distributed.broadcast_object_list(paths, src=0)
+    for path in paths[0]:
+        with contextlib.suppress(OSError):
+            trainer.lightning_module.save_to(str(path))
+            return path
+    return None

@@ -1,0 +1,48 @@
+"""Calculates the disk space of a run's final model, and how much that leaves for a checkpoint."""
+
+import contextlib
+import tarfile
+from pathlib import Path
+from typing import Any
+
+from megatron.core.dist_checkpointing.dict_utils import nested_values
+from megatron.core.dist_checkpointing.mapping import ShardedTensor, ShardedTensorFactory, is_main_replica
+
+from nemo_aligner.checkpoint.archive import CONFIG_FILE
+from nemo_aligner.checkpoint.weights import FOLDER
+from nemo_aligner.distributed.collectives import over_ranks
+
+_USUAL_TOKENIZER = 2**22  # bytes
+_LOGS = 2**20  # bytes that a run's logs and report may take until the archive is written
+
+
+def bundled_bytes(model: str | Path | None) -> int:
+    """Return the size of an archive's files other than weights, such as the tokenizer, which every new archive repeats.
+
+    For anything but an uncompressed or extracted archive, this is a usual size.
+    """
+    if model and Path(model, CONFIG_FILE).is_file():
+        return sum(path.stat().st_size for path in Path(model).iterdir() if FOLDER not in path.name)
+    with contextlib.suppress(OSError, tarfile.TarError), tarfile.open(model or "", "r:") as archive:
+        return sum(member.size for member in archive if FOLDER not in member.name)
+    return _USUAL_TOKENIZER
+
+
+def archive_bytes(weight_bytes: int, bundled: int) -> int:
+    """Return the free space that writing an archive needs. A piece of the weights exists twice for a moment."""
+    return weight_bytes + weight_bytes // 64 + bundled + _LOGS
+
+
+def stored_bytes(sharded_state: Any) -> int:
+    """Return the bytes of the tensors that saving a sharded state dict writes. Collective over all ranks."""
+    tensors = (part for part in nested_values(sharded_state) if isinstance(part, ShardedTensor | ShardedTensorFactory))
+    return int(over_ranks("SUM", sum(part.data.nbytes for part in tensors if is_main_replica(part.replica_id))))
+
+
+def room_for_checkpoints(free: float, archive: int, export: int) -> float:
+    """Return the bytes of a disk that checkpoints may take. No room is kept for an export that cannot fit anyway.
+
+    Args:
+        archive, export: the bytes that the final model will need on this disk, in these two forms.
+    """
+    return max(0, free - archive - (export if free >= archive + export else 0))
