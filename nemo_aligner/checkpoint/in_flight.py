@@ -126,7 +126,7 @@ def place_of_model(callback: Any) -> str:
     go_on = "the same command continues from its last checkpoint"
     if not hasattr(callback, "save_nemo_on_train_end"):  # it is not NeMo's
         return go_on if getattr(callback, "save_last", True) else "nothing is saved"
-    if getattr(save := getattr(callback, "background_save", None), "has_failed", False) and save.is_last:
+    if (save := getattr(callback, "background_save", None)) is not None and save.has_failed and save.is_last:
         return f"the model is in {callback._format_nemo_checkpoint_name()}; the same command repeats the unsaved steps"
     if callback.save_last and callback.last_model_path:
         return go_on

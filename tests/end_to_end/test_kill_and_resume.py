@@ -101,7 +101,7 @@ from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports
 from megatron.core.dist_checkpointing.strategies import filesystem_async
-from nemo.core.connectors.save_restore_connector import SaveRestoreConnector
+from nemo_aligner.compat.nemo import archive_writer
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.checkpoint.in_flight import advance_save
 
@@ -121,7 +121,7 @@ def save(self, *args, **kwargs):
 if __name__ == "__main__":
     RSTrainer.save = save
     if os.environ["HOLD_AT"] == "archive":
-        SaveRestoreConnector._make_nemo_file_from_folder = staticmethod(hold)
+        archive_writer._move_into_archive = hold
     runpy.run_path({str(SCRIPT)!r}, run_name="__main__")
 """
 
