@@ -30,7 +30,7 @@ _USED = (
         f"model.rs.{name}"
         for name in (
             "sampling_params", "length_params", "generation", "training", "offload_adam_states", "loss_normalization",
-            "forward_micro_batch_size", "rounding",
+            "forward_micro_batch_size", "rounding", "memory.reserved_gib",
         )
     ),
     *(
