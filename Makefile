@@ -162,6 +162,7 @@ test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 settings: $(INSTALLED)
 	$(BIN)/python docs/settings_table.py
 	$(BIN)/python docs/flags_table.py
+	$(BIN)/python docs/keyword_types.py
 
 # The documentation as a web site, in site/.
 docs: $(INSTALLED)-docs

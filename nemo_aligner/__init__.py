@@ -1,5 +1,7 @@
 """Rejection-sampling fine-tuning of NeMo / Megatron-Core GPT models."""
 
+from typing import TYPE_CHECKING
+
 from wrapt import when_imported
 
 from nemo_aligner.compat import hydra_help, imports, lazy_imports
@@ -17,6 +19,12 @@ from nemo_aligner.package_info import (  # noqa: F401
     __shortversion__,
     __version__,
 )
+
+if TYPE_CHECKING:  # for editors
+    from nemo_aligner.api.jobs import convert_model, evaluate, generate, score, train  # noqa: F401
+    from nemo_aligner.run.policy import load_policy  # noqa: F401
+
+_JOBS = ("train", "generate", "evaluate", "score", "convert_model")
 
 lazy_imports.install_hook()
 imports.install_hook()
@@ -46,9 +54,17 @@ def _adapt_nemo(_) -> None:
 
 
 def __getattr__(name: str):
-    """`load_policy`, imported when it is asked for: with NeMo, that takes seconds."""
+    """The public functions, imported when they are asked for: with NeMo or pandas, that takes seconds."""
+    if name in _JOBS:
+        from nemo_aligner.api import jobs
+
+        return getattr(jobs, name)
     if name == "load_policy":
         from nemo_aligner.run.policy import load_policy
 
         return load_policy
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return [*globals(), *_JOBS, "load_policy"]

@@ -3,6 +3,8 @@
 import contextlib
 from collections.abc import Iterator
 
+PAUSED = 75  # the exit code of a run that has steps left: EX_TEMPFAIL of sysexits.h
+
 
 class ConfigError(ValueError):
     """A mistake in the configuration or in a file it names. One line: the key or file, its value and the fix."""

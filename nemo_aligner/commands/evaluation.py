@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
@@ -33,7 +32,7 @@ from nemo_aligner.offline.own_references import NAME_THE_REFERENCE, other_refere
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
-from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
+from nemo_aligner.offline.settings import OfflineSettings, is_endpoint, new_evaluation_folder
 from nemo_aligner.offline.writing import writing
 from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.report.evaluation import (
@@ -56,7 +55,6 @@ from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.terminal import INDENT, counting
 from nemo_aligner.words import counted
 
-_FOLDER = Path("runs/evaluation")
 _OF_READING = ("columns", "system_prompt", "chat_template_kwargs", "response_format", "encoding", "delimiter")
 _OF_SAMPLING = ("max_length", "end_strings", "temperature", "use_greedy", "top_p")  # which may change the rewards
 
@@ -82,8 +80,7 @@ def evaluate(
     if local:
         check_unused_nodes(is_training=False)
         meet_hosts(settings.resources.collective_timeout)
-    numbered = (_FOLDER.with_name(f"{_FOLDER.name}_{number}") for number in itertools.count(2))
-    folder = output or next(path for path in itertools.chain([_FOLDER], numbered) if not os.path.lexists(path))
+    folder = output or new_evaluation_folder()
     with JobFolder(folder / WORK) as owner:
         rules = JobRules()
         if output is not None:  # otherwise it is new, and only rank 0 knows its name yet

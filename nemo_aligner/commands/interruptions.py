@@ -5,9 +5,16 @@ from collections.abc import Iterator
 
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.distributed.termination import StopRequested, exiting_at_once
+from nemo_aligner.launch.fast_imports import owns_the_process
+from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.offline.job import say
 from nemo_aligner.run.reward_errors import exit_on_reward_error
 from nemo_aligner.storage.claim import explaining_a_full_disk
+
+
+def ending_command() -> contextlib.AbstractContextManager[None]:
+    """Return `exiting_at_once`, unless a user's program has called the command and may catch its `SystemExit`."""
+    return exiting_at_once() if owns_the_process() or not is_first_process() else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
@@ -18,5 +25,5 @@ def ending_in_one_line() -> Iterator[None]:
             yield
         except StopRequested as stop:
             say(f"stopped by {stop.sender}; the responses so far are saved")
-            with exiting_at_once():  # without waiting for a reward call
+            with ending_command():  # without waiting for a reward call
                 raise

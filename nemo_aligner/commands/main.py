@@ -43,7 +43,9 @@ _APPLY_TO_FILES = {
 
 
 def main(trainer_class: type | None = None, model_class: type | None = None) -> None:
-    """The entry point of a script that stands in for the installed command. Other programs call `app`.
+    """The entry point of a script that stands in for the installed command. It ends by raising `SystemExit`.
+
+    A program that goes on afterwards should call `nemo_aligner.train`, which leaves nothing loaded in its process.
 
     Args:
         trainer_class, model_class: subclasses of `RSTrainer` and `MegatronGPTRSModel` for `train` to use.

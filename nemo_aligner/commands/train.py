@@ -13,6 +13,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 
 from nemo_aligner.checkpoint.saving import is_current, last_step, steps_in_archive
+from nemo_aligner.commands.interruptions import ending_command
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.draft import Draft
@@ -23,8 +24,7 @@ from nemo_aligner.convert.export.modelfile import mention_modelfile
 from nemo_aligner.convert.export.precision import mention_precision
 from nemo_aligner.convert.export.prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
 from nemo_aligner.convert.export.sampling import mention_sampling
-from nemo_aligner.distributed.termination import exiting_at_once
-from nemo_aligner.errors import CommandFailed, ConfigError
+from nemo_aligner.errors import PAUSED, CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.model_scale import rms_of_model
@@ -44,8 +44,6 @@ from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.storage.claim import failing, report_displaced
 from nemo_aligner.storage.run_folder import RunFolder
 from nemo_aligner.terminal import show, waiting
-
-PAUSED = 75  # the exit code of a run that has steps left: EX_TEMPFAIL of sysexits.h
 
 
 @exit_on_config_error()
@@ -95,7 +93,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     start = _Start(folder, stored, resolution, is_legacy, inputs)
     start.trainer_class, start.model_class = subclasses
     torch.multiprocessing.set_start_method("spawn", force=True)
-    with exiting_at_once(), exit_on_config_error():
+    with ending_command(), exit_on_config_error():
         if run(config, user_code, start):
             _export(folder, settings, archive)
         elif is_first_process():

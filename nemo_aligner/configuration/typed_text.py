@@ -85,5 +85,10 @@ def _is_collection(value: str) -> bool:
 
 def quoted(key: str, text: str) -> str:
     """A setting as it is typed in a shell, so that Hydra takes any text as it is."""
-    text = re.sub(r'(\\*)("|$)', lambda end: 2 * end[1] + ('\\"' if end[2] else ""), text)
-    return shlex.quote(f'{key}="{text}"')
+    return shlex.quote(f"{key}={in_quotes(text)}")
+
+
+def in_quotes(text: str) -> str:
+    """Return a text as a quoted value of Hydra's overrides."""
+    escaped = re.sub(r'(\\*)("|\Z)', lambda end: 2 * end[1] + ('\\"' if end[2] else ""), text)
+    return f'"{escaped}"'

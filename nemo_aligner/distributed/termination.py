@@ -20,6 +20,7 @@ from nemo_aligner.terminal import show_from_signal_handler
 SAME_REQUEST_S = 0.5
 # Exit functions, such as that of a logger with data to upload, have this long.
 EXIT_S = 10.0
+_IN_A_NOTEBOOK = "a notebook kills a ! command before it can save; call nemo_aligner.train or generate there instead"
 
 
 class StopRequested(SystemExit):
@@ -102,7 +103,9 @@ class TerminationWatch:
         stop_signal.set()
         if torch.distributed.get_rank() == 0:
             more = "" if is_warning else "; a second one ends the run at once"
-            show_from_signal_handler(f"{_REQUESTS[signum].sender}: saving first{more}")
+            is_of_notebook = "JPY_PARENT_PID" in os.environ and "ipykernel" not in sys.modules
+            plan = _IN_A_NOTEBOOK if is_of_notebook and signum == signal.SIGINT else f"saving first{more}"
+            show_from_signal_handler(f"{_REQUESTS[signum].sender}: {plan}")
         if not is_warning:
             time.sleep(SAME_REQUEST_S)
             self._answer((signal.SIGTERM, signal.SIGINT), signal.SIG_DFL)  # which the main thread cannot delay

@@ -4,17 +4,15 @@ An instance is created, then reset, used, finished and scored for one episode af
 """
 
 import contextlib
-import inspect
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, get_type_hints
-
-import cloudpickle
+from typing import Any
 
 from nemo_aligner.chat.messages import Call
 from nemo_aligner.environments.mcp_tools import is_mcp
+from nemo_aligner.environments.pickling import pickled
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.environments.worker import EnvironmentService
 from nemo_aligner.errors import ConfigError
@@ -351,18 +349,5 @@ def _functions(tools: Sequence[Callable | str]) -> list[Source]:
 def _source(given: Factory | str, setting: str) -> Source:
     if isinstance(given, str):
         return Source(KEY, given, setting)
-    for factory in given.values() if isinstance(given, Mapping) else [given]:
-        _resolve_annotations(getattr(factory, "func", factory))
     name = getattr(given, "__qualname__", type(given).__name__)
-    return Source(KEY, name, setting, cloudpickle.dumps(given))
-
-
-def _resolve_annotations(given: object) -> None:
-    """Replace the string annotations of a function, or of a class's methods, with the evaluated types, in place.
-
-    This must precede pickling, because the names in such strings are not pickled with a function.
-    """
-    for each in vars(given).values() if inspect.isclass(given) else [given]:
-        if inspect.isfunction(each):
-            with contextlib.suppress(Exception):  # the worker reports it, with the tool's name
-                each.__annotations__ = get_type_hints(each, include_extras=True)
+    return Source(KEY, name, setting, pickled(given))

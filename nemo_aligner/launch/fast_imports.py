@@ -4,7 +4,12 @@ import contextlib
 import gc
 from collections.abc import Iterator
 
-_may_freeze = False
+_may_freeze = _is_owner = False
+
+
+def owns_the_process() -> bool:
+    """Return whether this runs within `owning_the_process`."""
+    return _is_owner
 
 
 @contextlib.contextmanager
@@ -31,10 +36,13 @@ def owning_the_process() -> Iterator[None]:
     process, whose objects are then not collected at its exit either. Do not use it for a user's script, whose objects,
     such as files with buffered output, must be finalized.
     """
+    global _is_owner
+    _is_owner = True
     try:
         with freezing_imports():
             yield
     finally:
+        _is_owner = False
         gc.freeze()
 
 

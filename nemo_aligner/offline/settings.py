@@ -1,5 +1,7 @@
 """The immutable settings of `generate` and `evaluate`. Imports neither torch nor NeMo."""
 
+import itertools
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -168,3 +170,9 @@ class OfflineSettings:
 def is_endpoint(model: str) -> bool:
     """Return whether a model is given as the URL of an OpenAI-compatible server."""
     return model.startswith(("http://", "https://"))
+
+
+def new_evaluation_folder() -> Path:
+    """Return the first of `runs/evaluation`, `runs/evaluation_2` and so on that does not exist."""
+    names = itertools.chain(["evaluation"], (f"evaluation_{number}" for number in itertools.count(2)))
+    return next(path for name in names if not os.path.lexists(path := Path("runs", name)))

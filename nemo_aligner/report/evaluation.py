@@ -62,12 +62,17 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
     return {name: with_labels(table, labels) for name, table in tables.items() if len(table)}
 
 
+def threshold_of(models: Mapping[str, pd.DataFrame], notes: Mapping) -> float | None:
+    """Return the lowest reward that passes in an evaluation; None if none was given and rewards are not just 0 or 1."""
+    threshold = notes.get(THRESHOLD, PASSES)
+    is_binary = all(each.reward.dropna().isin((0, PASSES)).all() for each in models.values())
+    return PASSES if threshold is None and is_binary else threshold
+
+
 def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:
     """Title and table, as `changes` has them of a run."""
     title = f"{count_in_words('prompt', *models.values())}; means ± standard errors"
-    threshold = notes.get(THRESHOLD, PASSES)
-    if threshold is None and all(each.reward.dropna().isin((0, PASSES)).all() for each in models.values()):
-        threshold = PASSES
+    threshold = threshold_of(models, notes)
     title += "" if threshold is None else f"; a response passes with a reward of {threshold:g} or more"
     sizes = pd.concat([rollouts.groupby("prompt").size() for rollouts in models.values()])
     if threshold is not None and sizes.min() < sizes.max():

@@ -101,7 +101,7 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold:
     """
     scores = {name: _of_prompts(rollouts, threshold) for name, rollouts in measured.items()}
     rows = [*dict.fromkeys(name for of in scores.values() for name in of)]
-    (first, *others), problems = scores, problems_of(*measured.values())
+    problems = problems_of(*measured.values())
     table = pd.DataFrame(
         {
             name: {**{row: _mean(of[row], problems) for row in rows if row in of}, **_others(measured[name])}
@@ -111,11 +111,27 @@ def comparison(measured: Mapping[str, pd.DataFrame], difference: str, threshold:
     counts = {name: str(of.notna().any(axis=1).sum()) for name, of in scores.items()}
     if len(set(counts.values())) > 1:
         table.loc["scored prompts"] = pd.Series(counts)
-    for name in others:
-        gained = scores[name] - scores[first]
-        label = difference if len(others) == 1 else f"{difference}, {name}"
+    for label, gained in _differences(scores, difference).items():
         table[label] = pd.Series({row: _mean(gained[row], problems, "+") for row in rows})
     return table.reindex([*rows, *(row for row in table.index if row not in rows)]).fillna("")
+
+
+def in_numbers(measured: Mapping[str, pd.DataFrame], difference: str, threshold: float | None = None) -> pd.DataFrame:
+    """Return `comparison` as numbers. Each of its columns is followed by the standard errors, as `<column>_error`."""
+    scores = {name: _of_prompts(rollouts, threshold) for name, rollouts in measured.items()}
+    problems, columns = problems_of(*measured.values()), {}
+    for name, of_prompts in (scores | _differences(scores, difference)).items():
+        found = {row: mean_and_error(values, problems) for row, values in of_prompts.items()}
+        columns[name], columns[f"{name}_error"] = ({row: x[part] for row, x in found.items()} for part in (0, 1))
+        if name in measured:
+            columns[name] |= {"finished": measured[name].finished.mean(), "tokens": measured[name].num_tokens.mean()}
+    return pd.DataFrame(columns, dtype=float)
+
+
+def _differences(scores: Mapping[str, pd.DataFrame], difference: str) -> dict[str, pd.DataFrame]:
+    """Return, by its column's label, how each later measurement's prompts differ from the first one's."""
+    first, *others = scores
+    return {difference if len(others) == 1 else f"{difference}, {x}": scores[x] - scores[first] for x in others}
 
 
 def _of_prompts(rollouts: pd.DataFrame, threshold: float | None) -> pd.DataFrame:

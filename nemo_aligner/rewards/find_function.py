@@ -20,6 +20,7 @@ from typing import Any
 from nemo_aligner.errors import ConfigError, one_line
 
 GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
+PICKLE = ".pickle"  # ends the file of a function that `nemo_aligner.train` has written
 
 
 @dataclass(frozen=True)
@@ -27,12 +28,21 @@ class Source:
     """The place in the configuration that names a function; `key` is the section, `setting` its key there.
 
     `content`: the pickled function itself, of a program that has defined it where no other process can import it.
+    It is read from the file if the target is `FILE.pickle:name`.
     """
 
     key: str
     target: str
     setting: str = "target"
     content: bytes | None = None
+
+    def __post_init__(self) -> None:
+        path = str(self.target).rpartition(":")[0]
+        if self.content is None and path.endswith(PICKLE):
+            try:
+                object.__setattr__(self, "content", Path(path).read_bytes())
+            except OSError as error:
+                raise self.error(f"it cannot be read ({error.strerror})", "give the function from Python") from None
 
     @property
     def folder(self) -> Path:
@@ -74,7 +84,11 @@ def find_named(source: Source, what: str) -> Any:
         ConfigError: if the target is malformed, or cannot be found or imported.
     """
     if source.content is not None:
-        return pickle.loads(source.content)
+        try:
+            return pickle.loads(source.content)
+        except Exception as error:
+            problem = f"unpickling it raised {type(error).__name__}: {error}"
+            raise source.error(problem, "give it from Python, with modules that can be imported") from error
     target = source.target
     example = what.capitalize() if what == "class" else what
     remedy = f'write "package.module.{example}" or "path/to/file.py:{example}"'

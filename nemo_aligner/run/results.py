@@ -164,7 +164,7 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
         arguments += ["--original", value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
     elif is_bf16(settings.trainer.precision):
         arguments += ["--precision", "bf16"]
-    return shlex.join([_command(), "convert", *map(str, arguments)])
+    return shlex.join([*_command(), "convert", *map(str, arguments)])
 
 
 def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) -> str | None:
@@ -183,7 +183,7 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
     arguments = [model, output if is_whole_model else log_dir, "--config", file, "--prompts", "TEST_FILE"]
     arguments += ["-n", rs.num_rollouts_per_prompt] if any(map(is_majority_vote, targets)) else []
     arguments += ["--temperature", 0] if is_only_label(targets) else []  # its clients want the most likely label
-    return shlex.join([_command(), "evaluate", *map(str, arguments)])
+    return shlex.join([*_command(), "evaluate", *map(str, arguments)])
 
 
 def _how_to_continue(
@@ -204,10 +204,12 @@ def _how_to_continue(
         return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
     limit = [] if trainer.is_limited_by_time else ["--max-steps", str(num_steps)]
     limit = [longer_warm_up] if adds_sft else limit
-    return shlex.join([_command(), "train", "--config", str(file), *limit, *export])
+    return shlex.join([*_command(), "train", "--config", str(file), *limit, *export])
 
 
-def _command() -> str:
-    """Return how to call `megatron-rs` from this shell: by name if it is on the PATH, and otherwise by its path."""
+def _command() -> list[str]:
+    """Return how to call `megatron-rs` from this shell: by name if it is on the PATH, and otherwise by a path."""
     path = Path(sys.executable).with_name("megatron-rs")
-    return path.name if shutil.which(path.name) else min(os.path.relpath(path), str(path), key=len)
+    if shutil.which(path.name):
+        return [path.name]
+    return [min(os.path.relpath(path), str(path), key=len)] if path.exists() else [sys.executable, "-m", "nemo_aligner"]

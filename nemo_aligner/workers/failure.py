@@ -1,12 +1,19 @@
 """The result of a call into user code that produced no value."""
 
+import json
+import os
 import sysconfig
 import traceback
+import zlib
 from dataclasses import dataclass
 from pathlib import Path
+from types import CodeType
 from typing import Literal
 
 from nemo_aligner.errors import one_line
+
+SENDS_TRACEBACKS = "NEMO_ALIGNER_SENDS_TRACEBACKS"  # set for a job that a Python program has started
+TRACEBACK = "\0traceback "  # in its output, precedes the JSON of `send_traceback`
 
 
 @dataclass(frozen=True)
@@ -45,4 +52,22 @@ def location(error: BaseException) -> str:
         for frame in traceback.extract_tb(error.__traceback__)
         if not frame.filename.startswith(libraries) and "site-packages" not in frame.filename
     ]
-    return f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
+    if not frames:
+        return ""
+    is_pickled = frames[-1].filename == "<dynamic-code>"
+    return f" ({frames[-1].name if is_pickled else Path(frames[-1].filename).name}, line {frames[-1].lineno})"
+
+
+def code_key(code: CodeType) -> str:
+    """Return a text that identifies a function's code in any process. A pickle lacks the name of its file."""
+    return f"{code.co_name} {code.co_firstlineno} {zlib.crc32(code.co_code + repr(code.co_names).encode())}"
+
+
+def send_traceback(error: BaseException) -> None:
+    """Write the traceback of the user's code to stderr for the Python program that has started the job, if one has."""
+    if SENDS_TRACEBACKS in os.environ:
+        codes = ((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))
+        frames = [(code.co_filename, line, code.co_name, code_key(code)) for code, line in codes]
+        own = [frame for frame in frames if not frame[0].startswith(str(Path(__file__).parents[1]))]
+        sent = json.dumps([type(error).__name__, own, "".join(traceback.format_exception_only(error))])
+        os.write(2, f"{TRACEBACK}{sent}\n".encode())

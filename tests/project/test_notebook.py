@@ -27,3 +27,17 @@ def test_a_model_learns_by_hand(smollm2, tmp_path):  # which is there, as a down
     before, after = (int(text.strip("'").partition("%")[0]) for text in results if "are right" in text)
     assert before < 15 and after > before + 10
     assert (tmp_path / "runs/sums.nemo").exists()
+
+
+@pytest.mark.exhaustive
+def test_the_quickstart_trains_plots_and_answers(smollm2, tmp_path):
+    import nbformat
+    from nbclient import NotebookClient
+
+    (tmp_path / "examples").mkdir()
+    (tmp_path / "examples/orders").symlink_to(ROOT / "examples/orders")
+    notebook = nbformat.read(ROOT / "examples/quickstart.ipynb", as_version=4)
+    resources = {"metadata": {"path": tmp_path / "examples"}}
+    NotebookClient(notebook, timeout=1500, resources=resources, skip_cells_with_tag="install").execute()
+    data = [output.get("data", {}) for cell in notebook.cells for output in cell.get("outputs", ())]
+    assert any("image/png" in each for each in data) and '"city": "Geneva"' in data[-1]["text/plain"]

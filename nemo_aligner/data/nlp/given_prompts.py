@@ -1,11 +1,9 @@
 """Prompts and responses that a Python program has: in lists and arrays, in tables of pandas, in data sets."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
 
-import pandas as pd
-
-from nemo_aligner.data.files.json_values import as_in_json
+from nemo_aligner.data.files.in_memory import listed
 from nemo_aligner.data.nlp.columns import names_in
 from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm, with_prompt
@@ -26,7 +24,7 @@ def records_of(prompts: Iterable, tokenizer, form: RecordForm = AS_IT_IS) -> lis
         TypeError: if these are no several prompts.
         ConfigError: for one that cannot be used, with its number.
     """
-    given, records = _listed(prompts, "prompts"), []
+    given, records = listed(prompts, "prompts"), []
     for number, prompt in enumerate(given, 1):
         try:
             records.append(_record(prompt, tokenizer, form))
@@ -46,7 +44,7 @@ def texts_of(responses: Iterable, num_prompts: int) -> list[str]:
         ValueError: if there are none.
         TypeError: if their number is another, or one is no text.
     """
-    texts = _listed(responses, "responses")
+    texts = listed(responses, "responses")
     if len(texts) != num_prompts:
         raise TypeError(f"{len(texts)} responses for {num_prompts} prompts; give one per prompt")
     if not texts:
@@ -55,23 +53,6 @@ def texts_of(responses: Iterable, num_prompts: int) -> list[str]:
         if not isinstance(text, str):
             raise TypeError(f"response {number} of {num_prompts} is {text!r:.40}, not a text")
     return texts
-
-
-def _listed(values: Iterable, what: str) -> list:
-    """The values, of a table its rows as dicts."""
-    if isinstance(values, (str, Mapping)):
-        advice = f"; of several splits, name one of {[*values]}" if isinstance(values, Mapping) else ""
-        raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
-    rows = values.to_dict("records") if isinstance(values, pd.DataFrame) else values
-    return [
-        {str(key): _value(value) for key, value in row.items()} if isinstance(row, (dict, pd.Series)) else _value(row)
-        for row in rows
-    ]
-
-
-def _value(value):
-    """As a file has it: pandas has words of its own for what is missing."""
-    return None if pd.api.types.is_scalar(value) and pd.isna(value) else as_in_json(value)
 
 
 def _record(prompt, tokenizer, form: RecordForm) -> dict:

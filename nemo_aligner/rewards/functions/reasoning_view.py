@@ -100,7 +100,6 @@ def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
     """
     if source.content is not None:
         yield source.content
-        return
     inner = inspect.unwrap(function)
     if isinstance(inner, functools.partial):
         yield repr(inner).encode()
@@ -109,6 +108,9 @@ def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
     nearby = getattr(inner, "__globals__", {}).values()
     imported = [each for each in nearby if inspect.isfunction(each) and not each.__module__.startswith("nemo_aligner.")]
     files = {*files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
+    if source.content is not None:  # it has the calling program's own code, whose file may have much else
+        imported = [each for each in imported if each.__module__ != "__main__"]
+        files = set() if inner.__module__ == "__main__" else files
     yield from filter(Path.is_file, files | {Path(each.__code__.co_filename) for each in imported})
 
 

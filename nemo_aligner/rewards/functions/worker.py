@@ -10,7 +10,7 @@ from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import as_list, load_function, wait_for
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.workers.failure import Failure, describe, failed, location
+from nemo_aligner.workers.failure import Failure, describe, failed, location, send_traceback
 from nemo_aligner.workers.service import Service
 
 
@@ -37,6 +37,7 @@ class RewardService(Service):
         try:
             values = self._function.call(arguments, view, is_watched)
         except (Exception, SystemExit) as error:
+            send_traceback(error)
             reason = describe(error) + location(error) + _hint(self._function.signature, error)
             return _failure(error) or Failure("error", reason)
         try:

@@ -5,7 +5,7 @@ Shapes: B sequences, P the padded prompt length, S the padded sequence length, V
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -33,6 +33,7 @@ from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.reserved_memory import reserve
 from nemo_aligner.generation.rollouts import RolloutGenerator
+from nemo_aligner.generation.sample_calls import SampleCalls
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
 from nemo_aligner.layers.masks import dense_attention_inputs
@@ -115,6 +116,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.distributed_adam_offload_manager: contextlib.AbstractContextManager | None = None
         self._adam_state = StatePlacement(self, is_streamed=training.stream_adam_states)
         self._loading_backoff = Backoff(LOADING_WARNING, self.free_spare_memory)
+        self._sample_calls = SampleCalls()
         self._reference: ReferenceWeights | None = None
         self._is_saving_archive = False
         self.seed_sampling()
@@ -369,6 +371,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     ) -> Iterator[list[Rollout]]:
         """Yield `n` rollouts of each prompt. Collective over the replica, and over replicas that share its experts.
 
+        If the iterator of an earlier call is unfinished, its remaining rollouts are sampled first, and kept for it.
+
         Args:
             prompts: questions, chats or dataset rows, in a list, an array, pandas or a `datasets.Dataset`. They get
                 the model's chat template, if it has one, except for a row {"text": ...}.
@@ -383,11 +387,15 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """
         batches = [[each] for each in direct_use.tokenized_prompts(prompts, self.tokenizer, self.direct_settings.form)]
         max_length = self.direct_settings.max_length if max_length is None else max_length
-        with (
-            having_tools(environment, tools, max_turns=max_turns, timeout_s=tools_timeout_s) as given,
-            self.sampling(max_length, seed, given or self.environments, sampling),
-        ):
-            yield from self.roll_out(batches, n)
+
+        def groups() -> Generator[list[Rollout], None, None]:
+            with (
+                having_tools(environment, tools, max_turns=max_turns, timeout_s=tools_timeout_s) as given,
+                self.sampling(max_length, seed, given or self.environments, sampling),
+            ):
+                yield from self.roll_out(batches, n)
+
+        yield from self._sample_calls.one_at_a_time(groups())
 
     @contextlib.contextmanager
     def sampling(self, max_length: int, seed: int, environments: Environments | None, params: Mapping) -> Iterator:

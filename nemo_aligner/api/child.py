@@ -1,0 +1,41 @@
+"""The program that a job's process runs. Further ranks repeat it with the same arguments."""
+
+import json
+import os
+import signal
+import sys
+import threading
+import time
+
+CALLER = "NEMO_ALIGNER_CALLER"  # holds the calling process's id and its `sys.path`
+
+
+def _end_with(caller: int) -> None:
+    """Kill this process's group once the caller has gone. Workers have groups of their own, and end with their rank."""
+    while os.getppid() == caller:
+        time.sleep(0.2)
+    os.killpg(0, signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    caller, sys.path[:] = json.loads(os.environ[CALLER])
+    if os.getpgrp() == os.getpid():  # the first rank
+        threading.Thread(target=_end_with, args=(caller,), daemon=True).start()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may have passed on that it is ignored
+
+    import typer
+
+    from nemo_aligner.commands.main import app
+    from nemo_aligner.launch.fast_imports import owning_the_process
+    from nemo_aligner.terminal import show_error
+
+    try:
+        with owning_the_process():
+            sys.exit(app(standalone_mode=False))
+    except typer.Abort:
+        sys.exit(128 + signal.SIGINT)
+    except Exception as error:
+        if not hasattr(error, "format_message"):  # Typer does not export the base class of its usage errors
+            raise
+        show_error(error.format_message())
+        sys.exit(2)

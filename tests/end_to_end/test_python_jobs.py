@@ -1,0 +1,111 @@
+"""Whole jobs from Python: their results, their errors, the stop button of a real kernel, and a killed caller."""
+
+import contextlib
+import json
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+import nemo_aligner
+from nemo_aligner.errors import ConfigError
+from tests.support.commands import in_a_process
+
+ROWS = [{"text": f"fox {number}", "answer": number} for number in range(20)]
+REWARD = "def length(responses):\n    return [len(each) % 3 / 2 for each in responses]\n"
+FLAGS = {"max_length": 4, "batch_size": 2, "n": 2, "lr": 1e-3, "train_on_truncated": True}
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def call(model, **keywords) -> str:
+    keywords = {"prompts": ROWS, "output": "trained", **FLAGS, **keywords}
+    return f"import nemo_aligner\n{REWARD}run = nemo_aligner.train({str(model)!r}, reward=length, **{keywords!r})\n"
+
+
+def weights_of_command(model, *flags) -> bytes:
+    Path("prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in ROWS))
+    Path("mine.py").write_text(REWARD)
+    data = "--prompts prompts.jsonl --reward mine.py:length --run runs/command --output of_command --lr 1e-3"
+    in_a_process("train", model, *f"{data} --max-length 4 --batch-size 2 -n 2 --train-on-truncated".split(), *flags)
+    return Path("of_command/model.safetensors").read_bytes()
+
+
+def test_a_mistake_names_the_keyword():
+    with pytest.raises(ConfigError, match="Invalid value for 'max_length'"):
+        nemo_aligner.train("model", prompts=ROWS, reward="math", max_length=0)
+
+
+@pytest.mark.slow
+def test_scoring_rows_and_the_traceback_of_a_reward():
+    def inverse(responses):
+        return [1 / int(each) for each in responses]
+
+    rows = [{"prompt": "a", "response": "004"}, {"prompt": "b", "response": "2"}]
+    table = nemo_aligner.score(rows, reward=inverse).table
+    assert table[["response", "reward"]].values.tolist() == [["004", 0.25], ["2", 0.5]]
+    with pytest.raises(ConfigError, match="raised ZeroDivisionError") as raised:
+        nemo_aligner.score([{"prompt": "a", "response": "0"}], reward=inverse)
+    assert "return [1 / int(each) for each in responses]" in str(raised.value.__cause__)
+    assert list(Path().iterdir()) == []
+
+
+@pytest.mark.slow
+def test_the_stop_button_saves_and_the_same_cell_ends_with_the_commands_weights(tiny_hf):
+    from jupyter_client.manager import start_new_kernel  # `make test` collects this file without installing Jupyter
+
+    manager, client = start_new_kernel(cwd=str(Path.cwd()))
+    shown = []
+
+    def watch(message):
+        shown.append(message["content"].get("text", "") + message["content"].get("data", {}).get("text/html", ""))
+        if re.search(r"step +2/", shown[-1]) and len(re.findall(r"step +2/", "".join(shown))) == 1:
+            manager.interrupt_kernel()
+
+    def execute(code):
+        return client.execute_interactive(code, output_hook=watch, timeout=400)["content"]
+
+    try:
+        assert execute(cell := call(tiny_hf, max_steps=40))["ename"] == "KeyboardInterrupt", "".join(shown)
+        assert list(Path("runs/rs/checkpoints").glob("*-last")) and not Path("trained").exists()
+        assert execute(cell)["status"] == "ok" and len(re.findall(r"(?m)^step +1/", "".join(shown))) == 1
+        check = "assert 0 <= run.scores.loc['reward', 'after'] <= 1 and run.metrics.index.max() == 40\nrun"
+        assert execute(check)["status"] == "ok" and "<table" in "".join(shown[-3:])
+    finally:
+        client.stop_channels()
+        manager.shutdown_kernel(now=True)
+    assert Path("trained/model.safetensors").read_bytes() == weights_of_command(tiny_hf, "--max-steps", "40")
+
+
+@pytest.mark.exhaustive
+def test_two_processes_give_the_commands_weights(tiny_hf):
+    subprocess.run([sys.executable, "-c", call(tiny_hf, max_steps=2, devices=2)], check=True)
+    expected = weights_of_command(tiny_hf, "--max-steps", "2", "--devices", "2")
+    assert Path("trained/model.safetensors").read_bytes() == expected
+
+
+@pytest.mark.slow
+def test_a_killed_caller_leaves_no_job(tiny_hf):
+    caller = psutil.Popen([sys.executable, "-c", call(tiny_hf, max_steps=1000)], stdout=subprocess.DEVNULL)
+    while len(job := caller.children(recursive=True)) < 2:  # the command and its reward's worker
+        assert caller.poll() is None
+        time.sleep(0.1)
+    caller.send_signal(signal.SIGKILL)
+    caller.wait()
+    for process in psutil.wait_procs(job, timeout=20)[1]:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            assert process.status() == psutil.STATUS_ZOMBIE
+
+
+def test_the_package_runs_as_the_command():
+    Path("typer.py").write_text("raise RuntimeError('the working directory hides a library')")
+    printed = subprocess.check_output([sys.executable, "-m", "nemo_aligner", "--version"], text=True)
+    assert printed == f"megatron-rs {nemo_aligner.__version__}\n"
