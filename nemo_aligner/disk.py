@@ -40,7 +40,7 @@ def has_room(path: Path, num_bytes: int) -> bool:
 
 
 def size_in_words(num_bytes: float) -> str:
-    """Return a size for a message, such as "13.0 GiB" or "41 MiB"."""
+    """Return a size for a message, such as "13.0 GiB" or "41.5 MiB"."""
     if math.isinf(num_bytes):
         return "an unknown amount"
-    return f"{num_bytes / 2**30:,.1f} GiB" if num_bytes >= 2**30 else f"{max(0, num_bytes) / 2**20:,.0f} MiB"
+    return f"{num_bytes / 2**30:,.1f} GiB" if num_bytes >= 2**30 else f"{max(0, num_bytes) / 2**20:,.1f} MiB"

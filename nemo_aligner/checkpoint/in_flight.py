@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import os
 import shutil
 import types
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from weakref import proxy
 import torch
 
 from nemo_aligner.disk import DISK_IS_FULL
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
 COUNTERS = ("step", "consumed_samples", "epoch", "rs_optimization_step")
@@ -56,6 +58,10 @@ def failing_on_all_ranks() -> Iterator[None]:
         failure = OSError(errno.ENOSPC, str(error))
     except OSError as error:
         failure = error
+    except ConfigError as error:  # NeMo extracts the tokenizer's files for a new archive
+        if getattr(error.__cause__, "errno", None) not in DISK_IS_FULL:
+            raise
+        failure = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     of_ranks: list = [None] * torch.distributed.get_world_size()
     torch.distributed.all_gather_object(of_ranks, failure)
     for first in filter(None, (failure, *of_ranks)):

@@ -13,7 +13,7 @@ from nemo_aligner.checkpoint.weights import FOLDER
 from nemo_aligner.distributed.collectives import over_ranks
 
 _USUAL_TOKENIZER = 2**22  # bytes
-_LOGS = 2**20  # bytes that a run's logs and report may take until the archive is written
+_LOGS = 6 * 2**20  # bytes that a run writes before its archive; the report alone has nearly five MiB
 
 
 def bundled_bytes(model: str | Path | None) -> int:
@@ -21,16 +21,18 @@ def bundled_bytes(model: str | Path | None) -> int:
 
     For anything but an uncompressed or extracted archive, this is a usual size.
     """
-    if model and Path(model, CONFIG_FILE).is_file():
+    if model is None:
+        return _USUAL_TOKENIZER
+    if Path(model, CONFIG_FILE).is_file():
         return sum(path.stat().st_size for path in Path(model).iterdir() if FOLDER not in path.name)
-    with contextlib.suppress(OSError, tarfile.TarError), tarfile.open(model or "", "r:") as archive:
+    with contextlib.suppress(OSError, tarfile.TarError), tarfile.open(model, "r:") as archive:
         return sum(member.size for member in archive if FOLDER not in member.name)
     return _USUAL_TOKENIZER
 
 
 def archive_bytes(weight_bytes: int, bundled: int) -> int:
-    """Return the free space that writing an archive needs. A piece of the weights exists twice for a moment."""
-    return weight_bytes + weight_bytes // 64 + bundled + _LOGS
+    """Return the free space that writing an archive needs. Some of its content exists twice for a moment."""
+    return weight_bytes + weight_bytes // 64 + 2 * bundled + _LOGS
 
 
 def stored_bytes(sharded_state: Any) -> int:

@@ -151,6 +151,11 @@ def is_ahead_of_archive(self, step: int) -> bool:
     return bool(self.save_nemo_on_train_end) and from_first_process(lambda: step > steps_in_archive(path))
 
 
+def is_ahead_of_checkpoints(archive: Path) -> bool:
+    """Return whether a run's `.nemo` has a later step than any checkpoint beside it, as after a full disk."""
+    return steps_in_archive(archive) > (_last_step(archive) or 0)
+
+
 def steps_in_archive(archive: Path) -> int:
     """Return the steps that a run had done when it wrote its final `.nemo`; 0 if that is missing or does not say."""
     try:
@@ -205,13 +210,13 @@ def is_current(archive: Path, holds_best: bool) -> bool:
     if not archive.exists() or archive.stat().st_mtime < last_saved:
         return False
     try:
-        is_of_last_step = step_of_archive(archive, RUN_STEP) in (None, last_step(archive))  # a copy has other times
+        is_of_last_step = step_of_archive(archive, RUN_STEP) in (None, _last_step(archive))  # a copy has other times
         return is_of_last_step and (step_of_archive(archive) is not None) == holds_best
     except ConfigError:  # it is damaged
         return False
 
 
-def last_step(archive: Path) -> int | None:
+def _last_step(archive: Path) -> int | None:
     """Return the step of the newest checkpoint beside a run's `.nemo`; None if there is none."""
     last = newest_complete_checkpoint(archive.parent, settles=False)
     return None if last is None else read_counters(last)["step"]
@@ -233,10 +238,11 @@ def write_missing_archive(self, pl_module) -> None:
     """
     path = Path(self._format_nemo_checkpoint_name())
     is_missing = [is_global_rank_zero() and self.save_nemo_on_train_end and not is_current(path, self.save_best_model)]
+    is_missing[0] = is_missing[0] and not is_ahead_of_checkpoints(path)
     torch.distributed.broadcast_object_list(is_missing, src=0)
     if is_missing[0]:
         _before_save(self)
-        write_final_model(self, partial(_write_archive, self, pl_module, last_step(path)), is_only_copy=False)
+        write_final_model(self, partial(_write_archive, self, pl_module, _last_step(path)), is_only_copy=False)
 
 
 @contextlib.contextmanager

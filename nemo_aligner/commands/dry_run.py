@@ -102,7 +102,7 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
     check_responses(request, Draft(config.values), model)
     check_room(config.values)
     converts = needs_conversion(request.model, request.folder)
-    disk = DiskPlan.of(config.values.model, config.values, output, converts)
+    disk = DiskPlan.of(stored, config.values, output, converts)
     for line in disk.lines():
         write(f"disk       {line}")
     disk.check(config.values)

@@ -12,7 +12,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import torch
 
-from nemo_aligner.checkpoint.saving import is_current, last_step, steps_in_archive
+from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints, is_current, steps_in_archive
 from nemo_aligner.commands.interruptions import ending_command
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -85,10 +85,16 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         mention_usage(trained, folder.export_options.with_prompt)
         _export(folder, settings, archive)
         return
-    if stored.has_work_left and (num_steps := steps_in_archive(folder.archive)) > stored.step:
+    if is_first_process() and is_ahead_of_checkpoints(folder.archive):
+        ahead = f"{folder.archive} has the model of step {steps_in_archive(folder.archive)}, but no checkpoint does"
+        if not stored.has_work_left:
+            raise ConfigError(
+                f"{ahead}, and this command would replace it with that of step {stored.step}; export it with "
+                "`megatron-rs convert`, or move it away first"
+            )
         log.warning(
-            f"{folder.archive} has the model of step {num_steps}, but no checkpoint does, so this run trains from step "
-            f"{stored.step} and then replaces it; to keep it, stop now and give it as the model of another --run"
+            f"{ahead}, so this run trains from step {stored.step} and then replaces it; to keep it, stop now and give "
+            "it as the model of another --run"
         )
     start = _Start(folder, stored, resolution, is_legacy, inputs)
     start.trainer_class, start.model_class = subclasses
@@ -152,7 +158,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
         return
     safe = f"the trained model is in {folder.archive}"
     advice = "the same command or `megatron-rs convert` exports it"
-    if steps_in_archive(folder.archive) > (last_step(folder.archive) or 0):
+    if is_ahead_of_checkpoints(folder.archive):
         advice = "export it with `megatron-rs convert`; this command would train again, for lack of a checkpoint"
     try:
         with failing(advice), waiting("exporting the model"):

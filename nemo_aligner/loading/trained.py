@@ -5,8 +5,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters, read_run_state
-from nemo_aligner.checkpoint.saving import steps_in_archive
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
+from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.configuration.run_settings import PRETRAINED
 from nemo_aligner.convert.export import nemo_to_hf
@@ -32,7 +32,7 @@ def model_of_run(run: Path, quiet: bool = False) -> Path:
     archives = sorted((run / "checkpoints").glob("*.nemo"), key=lambda path: path.stat().st_mtime)
     last = newest_complete_checkpoint(run / "checkpoints", settles=False)
     # A full disk may have left the last steps without a checkpoint.
-    is_archive_ahead = bool(archives and last and steps_in_archive(archives[-1]) > read_counters(last)["step"])
+    is_archive_ahead = bool(archives) and is_ahead_of_checkpoints(archives[-1])
     if best is not None:
         state = read_run_state(best)
         step = step_name(state["step"], (state.get("settings") or {}).get("model.rs.sft_steps") or 0)

@@ -74,14 +74,21 @@ class DiskPlan:
             checkpoint=checkpoint,
             best=abs(value_at(config, f"{_KEPT}.save_top_k", 1)) * of_best,  # -1 keeps all, which is at least one
             archive=archive,
-            export=0 if output is None else archive if output.suffix == ".nemo" else archive_bytes(whole, bundled),
+            export=0 if output is None else archive if output.suffix == ".nemo" else whole + bundled,
             temporary=2 * bundled,
         )
 
     @property
     def export_beside_run(self) -> int:
-        """The export's bytes if they go to the file system of the checkpoints, and else 0."""
-        return self.export if self.output is not None and are_on_one_disk(self.output, self.folder) else 0
+        """The bytes that exporting takes on the file system of the checkpoints."""
+        return self._export_on_disk_of(self.folder)
+
+    def _export_on_disk_of(self, folder: Path) -> int:
+        """Return the bytes that exporting takes on a folder's file system, including its temporary files."""
+        parts = (
+            () if self.output is None else ((self.output, self.export), (Path(tempfile.gettempdir()), self.temporary))
+        )
+        return sum(size for place, size in parts if are_on_one_disk(place, folder))
 
     def lines(self) -> Iterator[str]:
         """Yield a line for each file system: the most that the run takes there, what is free, and the parts."""
@@ -129,13 +136,16 @@ class DiskPlan:
             )
             return
         if self.output is not None:
-            for_export = free - self.archive if self.export_beside_run else free_bytes(self.output)
-            if for_export < self.export:
+            for_export = free - self.archive if are_on_one_disk(self.output, self.folder) else free_bytes(self.output)
+            if for_export < (needed := self._export_on_disk_of(self.output)):
                 log.warning(
-                    f"{self.output} needs {size_in_words(self.export)}, and {size_in_words(for_export)} will be free "
-                    "there: the run keeps its archive, but cannot export it unless you make room"
+                    f"{self.output} needs {size_in_words(needed)}, and {size_in_words(for_export)} will be free "
+                    "there: the run keeps its archive, but may be unable to export it unless you make room"
                 )
         if (risk := self._risk(room := room_for_checkpoints(free, self.archive, self.export_beside_run))) is not None:
+            risk += "; --best can choose only among the saved steps" * bool(
+                value_at(config, f"{_KEPT}.save_best_model")
+            )
             log.warning(
                 f"a checkpoint takes {size_in_words(self.checkpoint)}, and {self.folder} has {size_in_words(room)} "
                 f"beside the final model: {risk}; {larger}"

@@ -128,7 +128,8 @@ def _files(
         return
     remarks = ["LoRA adapters only"] if has_adapters(settings.model) else []
     if not last_is_best:
-        how = "" if saved_settings(log_dir) is None else "; repeat with --best for the best"
+        has_asked = settings.exp_manager.checkpoint_callback_params.save_best_model
+        how = "" if has_asked or saved_settings(log_dir) is None else "; repeat with --best for the best"
         remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best step")
     yield f"{'model' if output is None else 'archive':11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
     yield from usage_in_words(SharedPrompt.from_saved(trainer.model.cfg.get(TRAINED_PROMPT)), with_prompt)

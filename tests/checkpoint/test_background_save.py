@@ -339,7 +339,7 @@ def test_a_full_disk_leaves_the_checkpoints_and_the_books_as_they_were(run, tmp_
     assert names(tmp_path) == {"3", "3-last"}
 
 
-@pytest.mark.parametrize("where", ["weights", "archive", "move"])
+@pytest.mark.parametrize("where", ["weights", "archive", "move", "tokenizer"])
 def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp_path, monkeypatch, where):
     def fail(*args, **kwargs):
         raise FULL if where != "move" else shutil.Error([("here", "there", str(FULL))])
@@ -349,6 +349,8 @@ def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp
     with monkeypatch.context() as full:
         if where == "weights":
             full.setattr(filesystem_async, "_write_item", fail)
+        elif where == "tokenizer":
+            full.setattr("nemo_aligner.checkpoint.archive._write_member", fail)
         elif where == "archive":
             full.setattr(archive_writer, "_move_content", fail)
         else:
@@ -419,7 +421,7 @@ def test_the_estimates_are_close_to_what_is_written(run, tmp_path, monkeypatch):
     run.save(val_global_rewards=0.0)
     assert 0 < bytes_in(next(tmp_path.glob("*-last"))) - sizes[0] < 2**19
     run.callback.write_missing_archive()
-    assert 0 < save.archive_bytes - Path(run.callback._format_nemo_checkpoint_name()).stat().st_size < 2**21
+    assert 0 < save.archive_bytes - Path(run.callback._format_nemo_checkpoint_name()).stat().st_size < 2**23
 
 
 @pytest.mark.parametrize("archive_fails", [False, True])
@@ -463,6 +465,14 @@ def test_best_means_the_last_model_if_that_is_better_and_has_no_checkpoint(run, 
     assert step_of_archive(end(run, val_global_rewards=1.0)) is None
 
 
+def test_an_archive_of_a_later_step_than_all_checkpoints_is_kept(run, tmp_path, monkeypatch):
+    run.save(val_global_rewards=0.0)
+    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path) + run.callback.background_save.archive_bytes)
+    archive = end(run, val_global_rewards=-1.0)
+    run.callback.write_missing_archive()
+    assert step_of_archive(archive, RUN_STEP) == 2 and saving.is_ahead_of_checkpoints(archive)
+
+
 def test_an_archive_of_an_earlier_step_is_written_again_whatever_its_time(run):
     run.save(val_global_rewards=0.0)
     run.callback.write_missing_archive()
@@ -492,7 +502,7 @@ def test_a_disk_that_fills_up_at_the_end_keeps_the_last_checkpoint(run, tmp_path
         raise FULL
 
     monkeypatch.setattr(archive_writer, "_move_content", fail)
-    with pytest.raises(ConfigError, match=r"could not be written \(No space left on device\); .*step=1-.*-last"):
+    with pytest.raises(ConfigError, match=r"could not be written \(No space left on device\): .*step=1-.*-last"):
         run.save(is_train_end=True, val_global_rewards=0.0)
     assert names(tmp_path) == {"1", "1-last"} and not list(tmp_path.glob(".*"))
 

@@ -53,6 +53,7 @@ def _move_into_archive(filename: str, source_dir: str) -> None:
 def _move_content(path: Path, size: int, archive: BinaryIO) -> None:
     """Append a file's content to `archive`, last piece first, because a file can be shortened only at its end."""
     offset = archive.tell()
+    path.chmod(0o600)  # a tokenizer's file keeps the mode of its original, which may be read-only
     with path.open("r+b") as source:
         for start in reversed(range(0, size, max(_LEAST_PIECE, size // _NUM_PIECES))):
             source.seek(start)
