@@ -21,7 +21,7 @@ if __name__ == "__main__":
     caller, sys.path[:] = json.loads(os.environ[CALLER])
     if os.getpgrp() == os.getpid():  # the first rank
         threading.Thread(target=_end_with, args=(caller,), daemon=True).start()
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may have passed on that it is ignored
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # an interrupt during the imports needs no traceback
 
     import typer
 
@@ -30,6 +30,7 @@ if __name__ == "__main__":
     from nemo_aligner.terminal import show_error
 
     try:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         with owning_the_process():
             sys.exit(app(standalone_mode=False))
     except typer.Abort:

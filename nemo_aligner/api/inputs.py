@@ -1,15 +1,16 @@
 """Writes a call's data and functions to files that the command can read.
 
-Their names are fixed, so that the same call resumes its job.
+Their names are fixed, so that the same call resumes its job. A file of an earlier call is set aside, not lost.
 """
 
 import contextlib
+import hashlib
 import inspect
 import io
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from types import CodeType
 from typing import Any
@@ -17,6 +18,7 @@ from typing import Any
 from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.data.files.in_memory import listed
 from nemo_aligner.environments.pickling import pickled
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
 
@@ -26,6 +28,7 @@ class Inputs:
 
     def __init__(self, folder: Path, keyword: str):
         self._folder, self._keyword, self._written = folder, keyword, list[Path]()
+        self._created, self._replaced = list[Path](), dict[Path, Path]()  # the latter maps to the earlier version
         self._lock: int | None = None
         self.codes: list[CodeType] = []  # of the pickled functions
 
@@ -43,7 +46,7 @@ class Inputs:
         return names
 
     def data(self, keyword: str, data: Any) -> Any:
-        """Return the path or the paths of the data. Raises TypeError if it is no table and no list of prompts."""
+        """Return the data's path or paths. Raises TypeError unless it is a table or list, and ConfigError if empty."""
         is_list = isinstance(data, list | tuple) and len(data) > 0
         if isinstance(data, str | os.PathLike) or (is_list and all(isinstance(x, os.PathLike) for x in data)):
             return data
@@ -56,7 +59,8 @@ class Inputs:
                 return self._write(f"{keyword}.parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        rows = (row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword))
+        if not (rows := [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword)]):
+            raise ConfigError(f"{keyword} has no rows")
         return self._write(f"{keyword}.jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
 
     def _code(self, keyword: str, code: Any) -> Any:
@@ -82,30 +86,39 @@ class Inputs:
         if not self._written:
             self._lock = lock_folder(self._folder, self._keyword)
         self._written.append(path := self._folder / name)
-        if not path.is_file() or path.read_bytes() != content:
-            (partial := path.with_name(f".partial-{name}")).write_bytes(content)
-            partial.replace(path)
-        return path
+        if (earlier := path.read_bytes() if path.is_file() else None) == content:
+            return path
+        (partial := path.with_name(f".partial-{name}")).write_bytes(content)
+        if earlier is None:
+            self._created.append(path)
+        else:
+            version = hashlib.sha256(earlier).hexdigest()[:8]
+            self._replaced[path] = path.replace(path.with_name(f"earlier_{version}_{name}"))
+        return partial.replace(path)
 
-    def close(self, keeps_files: bool) -> None:
-        """Unlock the folder. Unless it `keeps_files`, first delete those of this call, and an empty folder."""
-        if self._written and not keeps_files:
-            for path in (*self._written, self._folder / LOCK):
-                path.unlink(missing_ok=True)
-            with contextlib.suppress(OSError):
-                self._folder.rmdir()
+    def keep(self, replacements: bool) -> None:
+        """Have `close` leave this call's new files, and with `replacements` also those that replaced earlier ones."""
+        self._created.clear()
+        if replacements:
+            self._replaced.clear()
+
+    def close(self) -> None:
+        """Undo this call's changes to the folder, except those to `keep`; unlock it, and delete it if it is empty."""
+        for path in self._created:
+            path.unlink(missing_ok=True)
+        for path, earlier in self._replaced.items():
+            earlier.replace(path)
         if self._lock is not None:
+            (self._folder / LOCK).unlink(missing_ok=True)
             os.close(self._lock)
+            with contextlib.suppress(OSError):
+                (self._folder / LOCK).parent.rmdir()
+                self._folder.rmdir()
 
 
-@contextlib.contextmanager
-def inputs_beside(path: Path, keyword: str, keeps_files: bool = False) -> Iterator[Inputs]:
-    """Yield the `Inputs` of the job that writes to `path`, which the caller has given as `keyword`."""
-    inputs = Inputs(path.parent / f"{path.name}_from_python", keyword)
-    try:
-        yield inputs
-    finally:
-        inputs.close(keeps_files)
+def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager[Inputs]:
+    """Return a context with the `Inputs` of the job that writes to `path`, which the caller has given as `keyword`."""
+    return contextlib.closing(Inputs(path.parent / f"{path.name}_from_python", keyword))
 
 
 def _is_importable(module: Any) -> bool:

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 from typing_extensions import Unpack
 
 from nemo_aligner.api import options
@@ -50,8 +51,13 @@ def train(
     values = named_values("train", keywords)
     overrides = [override(key, value) for key, value in (settings or {}).items()]
     folder, output = _folder_of_run(values), values.get("output")
-    with inputs_beside(folder, "run", keeps_files=not values.get("dry_run")) as inputs:
-        is_finished = _run("train", [] if model is None else [model], values, inputs, overrides)
+    saved = _saved_models(folder)
+    with inputs_beside(folder, "run") as inputs:
+        try:
+            is_finished = _run("train", [] if model is None else [model], values, inputs, overrides)
+        finally:
+            if folder.is_dir() and not values.get("dry_run"):
+                inputs.keep(replacements=_saved_models(folder) != saved)
     return Run.read(folder, output and Path(output), is_finished and not values.get("dry_run"))
 
 
@@ -94,7 +100,7 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
 
     Args:
         responses: a file, which is rewritten unless `output` is given; or a list of dicts, a pandas table or a
-            `datasets.Dataset`, which is not changed.
+            `datasets.Dataset`, which is not changed. The result's table has the index of a pandas table.
 
     Raises:
         TypeError, ConfigError, KeyboardInterrupt: as in `train`. The same call continues, if it writes a file.
@@ -103,7 +109,10 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
     target = values.get("output", responses if isinstance(responses, str | os.PathLike) else None)
     with tempfile.TemporaryDirectory() as scratch, inputs_beside(Path(target or f"{scratch}/x"), "output") as inputs:
         _run("score", [source := inputs.data("responses", responses)], values, inputs)
-        return Rows(None, read_table(source)) if target is None else Rows(Path(target))
+        rows = Rows(None, read_table(source)) if target is None else Rows(Path(target))
+    if isinstance(responses, pd.DataFrame):  # pandas aligns an assigned column by its index
+        rows.table.index = responses.index
+    return rows
 
 
 @with_keywords("convert")
@@ -136,6 +145,11 @@ def _run(
         argument for name, value in inputs.as_names(values).items() for argument in keywords[name].arguments(value)
     ]
     return run_command([command, *flags, "--", *map(os.fspath, models), *overrides], inputs.codes)
+
+
+def _saved_models(folder: Path) -> dict[str, int]:
+    """Return when each checkpoint and archive of a run was written. This changes only if the run has trained."""
+    return {path.name: path.lstat().st_mtime_ns for path in folder.glob("checkpoints/*")}
 
 
 def _folder_of_run(values: Mapping[str, Any]) -> Path:

@@ -157,9 +157,8 @@ def in_keywords(message: str) -> str:
 
     known = "|".join(map(re.escape, sorted([*names, "--output", "--original", "--tokenizer"], key=len, reverse=True)))
     number = r"\d+(?:\.\d+)?(?:e-?\d+)?\b"
-    return re.sub(
-        rf"megatron-rs [^`\n]*|(?<![\w-])(?P<flag>{known})(?![\w-])(?: (?P<number>{number}))?", replace, message
-    )
+    flags = rf"megatron-rs [^`\n]*|(?<![\w-])(?P<flag>{known})(?![\w-])(?: (?P<number>{number}))?"
+    return re.sub(r"('\w+')(?: / \1)+", r"\1", re.sub(flags, replace, message))  # Typer lists all of a flag's spellings
 
 
 def _plain(value: Any) -> Any:

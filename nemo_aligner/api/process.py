@@ -21,6 +21,7 @@ from nemo_aligner.workers.process import environment_outside_the_job
 
 _ERROR = "error: "
 _PICKLED = re.compile(r"[^\s'=]*_from_python/\w+\.pickle:")  # precedes a function's name
+_RESPONSES = re.compile(r"[^\s'=]*_from_python/(responses)\.(jsonl|parquet)")  # the file of a table that is scored
 _KINDS = {kind.exit_code: kind for kind in (ConfigError, CommandFailed, OutputDisplaced)}
 # A notebook sets these for its ! commands, which have a terminal and are killed by its stop button.
 _NOT_PASSED_ON = ("JPY_PARENT_PID", "FORCE_COLOR", "CLICOLOR_FORCE", "NODE_RANK")
@@ -85,7 +86,7 @@ class _Output:
             if has_traceback:
                 with contextlib.suppress(ValueError):  # another process has written into this line
                     self._raised = json.loads(sent)
-            line = _PICKLED.sub("", line)
+            line = _RESPONSES.sub(r"\1", _PICKLED.sub("", line))
             line = in_keywords(line) if line.startswith((_ERROR, "warning: ")) else line
             self._last.append(line)
             print(line, end="", flush=True)

@@ -65,6 +65,7 @@ class Run(_WithSummary):
         curves = read_metrics(folder) if folder.is_dir() else {}  # a dry run writes none
         # A resumed run logs the steps again that it repeats.
         metrics = pd.DataFrame({name: curve.groupby(level=0).last() for name, curve in curves.items()})
+        metrics = metrics.drop(columns="hp_metric", errors="ignore")  # Lightning's placeholder
         report, archive = (
             x if x.exists() else None for x in (folder / PAGE, folder / f"checkpoints/{folder.name}.nemo")
         )
@@ -119,5 +120,9 @@ class Evaluation(_WithSummary):
 
 
 def read_table(path: Path) -> pd.DataFrame:
-    """Return the rows of a data file. Unlike pandas' readers, this keeps texts such as "007" as texts."""
-    return pd.DataFrame(list(RecordFile(str(path))))
+    """Return the rows of a data file. Unlike pandas' readers, this keeps texts such as "007", and large integers."""
+    table = pd.DataFrame(rows := list(RecordFile(str(path))))
+    for name in table.select_dtypes(float):
+        if pd.api.types.infer_dtype(values := [row.get(name) for row in rows]) == "integer":  # with missing values
+            table[name] = pd.array(values)
+    return table

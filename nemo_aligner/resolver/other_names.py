@@ -27,6 +27,8 @@ _OURS = {
     "model_name_or_path": "the first argument, without a flag",
     "dataset": "--prompts",
     "dataset_name": "--prompts",
+    "train_dataset": "--prompts",
+    "peft_config": "--lora and --lora-rank",
     "eval_dataset": "--validation",
     "reward_funcs": "--reward",
     "reward_weights": "--weight X, once for each --reward",

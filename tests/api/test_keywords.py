@@ -1,10 +1,12 @@
 """Keywords become the command line that the same values would be typed as, and data and functions become files."""
 
+import contextlib
 import functools
 import inspect
 import json
 import pickle
 import runpy
+import shutil
 from pathlib import Path
 
 import datasets
@@ -123,6 +125,40 @@ def test_functions_are_found_again_with_their_variables_and_their_tags(inputs):
     assert names["reward"][1:] == ["json.dumps", "math"]
     function = find_function(source := Source("reward", names["reward"][0]))
     assert function(["<think>", ""]) == [True, False] and TagMentions.of(source, function, {}).in_code
+
+
+def test_no_call_loses_the_inputs_of_a_run(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+
+    def job(arguments, codes):
+        if "--seed=0" in arguments:
+            raise ConfigError("refused")
+        for step in (each for each in arguments if each.startswith("--max-steps")):
+            Path("out/checkpoints", step).mkdir(parents=True)
+        return True
+
+    def files_after(prompt, **keywords):
+        with contextlib.suppress(ConfigError):
+            nemo_aligner.train("m", prompts=[prompt], run="out", **keywords)
+        return {path.name: json.loads(path.read_text())["prompt"] for path in Path().glob("out_from_python/*")}
+
+    monkeypatch.setattr(jobs, "run_command", job)
+    assert files_after("a", seed=0) == files_after("a", dry_run=True) == {} and list(Path().iterdir()) == []
+    assert (kept := files_after("a", max_steps=1)) == {"prompts.jsonl": "a"}
+    assert files_after("a", dry_run=True) == files_after("b", dry_run=True, validation=["c"]) == kept
+    assert files_after("b", seed=0) == files_after("b") == kept
+    continued = files_after("b", max_steps=2)
+    assert continued.pop("prompts.jsonl") == "b" and list(continued.values()) == ["a"]
+
+
+@pytest.mark.parametrize("output", [None, "scored.jsonl"])
+def test_scores_keep_the_index_and_the_integers_of_a_table(output, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(jobs, "run_command", lambda arguments, codes: output and shutil.copy(arguments[-1], output))
+    table = pd.DataFrame({"response": ["a", "b"], "id": pd.array([2**60 + 1, None])}).iloc[::-1]
+    pd.testing.assert_frame_equal(nemo_aligner.score(table, reward="math", output=output).table, table)
+    with pytest.raises(ConfigError, match="responses has no rows"):
+        nemo_aligner.score([], reward="math")
 
 
 def test_a_checkpoint_cannot_name_a_pickle(tmp_path, monkeypatch):

@@ -17,7 +17,8 @@ def listed(values: Iterable, what: str) -> list:
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
     if isinstance(values, (str, Mapping)):
-        advice = f"; of several splits, name one of {[*values]}" if isinstance(values, Mapping) else ""
+        are_splits = isinstance(values, Mapping) and not any(map(pd.api.types.is_scalar, values.values()))
+        advice = f"; of several splits, name one of {[*values]}" if are_splits else ""
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
     rows = values.to_dict("records") if isinstance(values, pd.DataFrame) else values
     return [
