@@ -1,6 +1,8 @@
 """Keeps a run's last weights if the disk is full at its end: waits for room, or else saves them in another folder."""
 
 import contextlib
+import errno
+import os
 import secrets
 import tempfile
 import time
@@ -37,7 +39,7 @@ def write_final_model(callback: Any, write: Callable[[], None], is_only_copy: bo
         needed, free = save.archive_bytes, free_bytes(path)
         shortage = f"it needs {size_in_words(needed)}, and {size_in_words(free)} are free"
         missing = f"{size_in_words(max(2**20, needed - free))} are missing" if free < needed else "check your quota"
-        problem = f"{path} could not be written ({error.strerror or error}): {shortage}"
+        problem = f"{path} could not be written ({os.strerror(error.errno or errno.ENOSPC)}): {shortage}"
         if deadline is None:
             deadline = time.monotonic() + 60 * save.wait_minutes * is_only_copy
             if is_only_copy and save.wait_minutes and not stop_signal.is_set():
@@ -49,10 +51,10 @@ def write_final_model(callback: Any, write: Callable[[], None], is_only_copy: bo
             continue
         if is_only_copy and (rescued := _rescue(save.trainer, path.name)) is not None:
             raise ConfigError(f"{problem}; the last model is in {rescued} instead: move it to a safe place") from error
-        lost = "the last weights are lost; " * is_only_copy
+        lost = "the steps since the last checkpoint are lost; " * is_only_copy
         raise ConfigError(
             f"{problem}; {lost}make room, and start the same command again, which resumes from its last checkpoint, "
-            f"{callback.last_model_path or 'none'}"
+            f"{callback.last_model_path.removesuffix('.ckpt') or 'none'}"
         ) from error
 
 

@@ -86,10 +86,12 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         _export(folder, settings, archive)
         return
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
-        ahead = f"{folder.archive} has the model of step {steps_in_archive(folder.archive)}, but no checkpoint does"
-        if not stored.has_work_left:
+        num_steps, max_steps = steps_in_archive(folder.archive), config.trainer.rs.max_steps
+        ahead = f"{folder.archive} has the model of step {num_steps}, but no checkpoint does"
+        ends_earlier = stored.step > 0 and 0 < max_steps < num_steps - config.model.rs.sft_steps
+        if ends_earlier or not stored.has_work_left:
             raise ConfigError(
-                f"{ahead}, and this command would replace it with that of step {stored.step}; export it with "
+                f"{ahead}, and this command would replace it with that of an earlier step; export it with "
                 "`megatron-rs convert`, or move it away first"
             )
         log.warning(

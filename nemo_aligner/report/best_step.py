@@ -88,6 +88,17 @@ def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> l
     ]
 
 
+def unkept_best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> list[str]:
+    """Return a line if a step scored higher than both the best checkpoint and the last step, as after a failed save."""
+    if heldout.empty or (kept := _STEP.search(getattr(best_checkpoint(run), "name", ""))) is None:
+        return []
+    rewards = heldout[heldout.step > 0].groupby("step").reward.mean()
+    if int(kept[1]) not in rewards.index or rewards.max() <= max(rewards[int(kept[1])], rewards.iloc[-1]):
+        return []
+    name = step_name(rewards.idxmax(), num_sft_steps)
+    return [f"not kept   {name} had the highest reward, {rewards.max():.3f}, but is not the best checkpoint"]
+
+
 def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:
     """Return a line with the reward after the SFT warm-up, and how much rejection sampling then changed it.
 

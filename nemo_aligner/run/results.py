@@ -13,6 +13,7 @@ import pandas as pd
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.configuration.command_line import read_config_file
 from nemo_aligner.configuration.flags import SFT_STEPS
@@ -26,6 +27,7 @@ from nemo_aligner.report.best_step import (
     best_in_words,
     reason_for_more_sft,
     reasons_to_continue,
+    unkept_best_in_words,
     warm_up_in_words,
 )
 from nemo_aligner.report.confusion import labels_in_words
@@ -63,6 +65,7 @@ def show_results(
             *finished_in_words(heldout),
             *warm_up_in_words(heldout, num_sft_steps),
             *best,
+            *unkept_best_in_words(log_dir, heldout, num_sft_steps),
         ],
         labels_in_words(before_and_after(heldout)),
         losses_in_words(losses),
@@ -129,7 +132,8 @@ def _files(
     remarks = ["LoRA adapters only"] if has_adapters(settings.model) else []
     if not last_is_best:
         has_asked = settings.exp_manager.checkpoint_callback_params.save_best_model
-        how = "" if has_asked or saved_settings(log_dir) is None else "; repeat with --best for the best"
+        can_repeat = saved_settings(log_dir) is not None and not is_ahead_of_checkpoints(archive)
+        how = "; repeat with --best for the best" if can_repeat and not has_asked else ""
         remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best step")
     yield f"{'model' if output is None else 'archive':11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
     yield from usage_in_words(SharedPrompt.from_saved(trainer.model.cfg.get(TRAINED_PROMPT)), with_prompt)

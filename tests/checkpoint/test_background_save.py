@@ -435,7 +435,7 @@ def test_the_last_checkpoint_makes_room_only_once_the_archive_is_written(run, tm
     monkeypatch.setattr(save, "wait_minutes", 0)
     if archive_fails:
         monkeypatch.setattr(archive_writer, "_move_content", fail)
-        with pytest.raises(ConfigError, match=r"the last weights are lost; .*step=1-"):
+        with pytest.raises(ConfigError, match=r"since the last checkpoint are lost; .*step=1-"):
             end(run)
     else:
         assert saving.is_current(end(run), holds_best=False)

@@ -8,7 +8,7 @@ import pytest
 
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
 from nemo_aligner.monitoring.rollout_log import RolloutLog
-from nemo_aligner.report.best_step import best_checkpoint, best_in_words, difference
+from nemo_aligner.report.best_step import best_checkpoint, best_in_words, difference, unkept_best_in_words
 from tests.support.fake_trainer import make_trainer
 
 
@@ -47,6 +47,9 @@ def test_the_best_step_is_told_with_its_difference_to_the_last(tmp_path):
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300").mkdir(parents=True)
     (tmp_path / "checkpoints/gpt-step=8-val_global_rewards=0.300/metadata.json").touch()
     assert best_in_words(tmp_path, heldout) == ["best       step 8, the last, but it is below the start"]  # it was kept
+    (line,) = unkept_best_in_words(tmp_path, heldout)
+    assert line.startswith("not kept   step 4 had the highest reward, 0.500")
+    assert unkept_best_in_words(tmp_path, tied) == []
 
 
 def test_the_best_checkpoint_is_that_of_the_metric_that_the_run_ranks_by(tmp_path):
