@@ -1,6 +1,7 @@
 """Writes a call's data and functions to files that the command can read.
 
-Their names are fixed, so that the same call resumes its job. A file of an earlier call is set aside, not lost.
+The same call gives the same names, so it resumes its job. Data is named by its content, so it replaces no other data.
+A function is named by its name, because its pickle changes with each kernel; the earlier pickle is set aside.
 """
 
 import contextlib
@@ -42,7 +43,7 @@ class Inputs:
                 is_list = isinstance(value, list | tuple)
                 names[keyword] = [self._code(keyword, x) for x in value] if is_list else self._code(keyword, value)
             elif keyword == "response_format" and isinstance(value, Mapping):
-                names[keyword] = self._write("response_format.json", json.dumps(value).encode())
+                names[keyword] = self._write_data(keyword, ".json", json.dumps(value).encode())
         return names
 
     def data(self, keyword: str, data: Any) -> Any:
@@ -56,12 +57,12 @@ class Inputs:
         if datasets is not None and isinstance(data, datasets.Dataset) and data.format["type"] != "custom":
             data = data.with_format(None)
             if any(isinstance(each, datasets.ClassLabel) for each in data.features.values()):
-                return self._write(f"{keyword}.parquet", _as_parquet(data))  # JSON would lose the labels' names
+                return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
         if not (rows := [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword)]):
             raise ConfigError(f"{keyword} has no rows")
-        return self._write(f"{keyword}.jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
+        return self._write_data(keyword, ".jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
 
     def _code(self, keyword: str, code: Any) -> Any:
         """Return the name by which the command finds a function or class: that of its module, or of its pickle."""
@@ -80,7 +81,10 @@ class Inputs:
                 "create that object within the function, or in the __init__ of a class that you give in its place"
             ) from error
         number = 1 + sum(path.name.startswith(keyword) for path in self._written)
-        return f"{self._write(f'{keyword}_{number}{PICKLE}', content)}:{name}"
+        return f"{self._write(f'{keyword}_{number}_{name}{PICKLE}', content)}:{name}"
+
+    def _write_data(self, keyword: str, suffix: str, content: bytes) -> Path:
+        return self._write(f"{keyword}_{_digest(content)}{suffix}", content)
 
     def _write(self, name: str, content: bytes) -> Path:
         if not self._written:
@@ -92,18 +96,16 @@ class Inputs:
         if earlier is None:
             self._created.append(path)
         else:
-            version = hashlib.sha256(earlier).hexdigest()[:8]
-            self._replaced[path] = path.replace(path.with_name(f"earlier_{version}_{name}"))
+            self._replaced[path] = path.replace(path.with_name(f"earlier_{_digest(earlier)}_{name}"))
         return partial.replace(path)
 
-    def keep(self, replacements: bool) -> None:
-        """Have `close` leave this call's new files, and with `replacements` also those that replaced earlier ones."""
+    def keep(self) -> None:
+        """Have `close` leave this call's files."""
         self._created.clear()
-        if replacements:
-            self._replaced.clear()
+        self._replaced.clear()
 
     def close(self) -> None:
-        """Undo this call's changes to the folder, except those to `keep`; unlock it, and delete it if it is empty."""
+        """Undo this call's changes to the folder, unless they are kept; unlock it, and delete it if it is empty."""
         for path in self._created:
             path.unlink(missing_ok=True)
         for path, earlier in self._replaced.items():
@@ -119,6 +121,10 @@ class Inputs:
 def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager[Inputs]:
     """Return a context with the `Inputs` of the job that writes to `path`, which the caller has given as `keyword`."""
     return contextlib.closing(Inputs(path.parent / f"{path.name}_from_python", keyword))
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:8]
 
 
 def _is_importable(module: Any) -> bool:

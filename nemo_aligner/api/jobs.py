@@ -56,8 +56,8 @@ def train(
         try:
             is_finished = _run("train", [] if model is None else [model], values, inputs, overrides)
         finally:
-            if folder.is_dir() and not values.get("dry_run"):
-                inputs.keep(replacements=_saved_models(folder) != saved)
+            if folder.is_dir() and not values.get("dry_run") and (not saved or _saved_models(folder) != saved):
+                inputs.keep()
     return Run.read(folder, output and Path(output), is_finished and not values.get("dry_run"))
 
 

@@ -21,7 +21,7 @@ from nemo_aligner.workers.process import environment_outside_the_job
 
 _ERROR = "error: "
 _PICKLED = re.compile(r"[^\s'=]*_from_python/\w+\.pickle:")  # precedes a function's name
-_RESPONSES = re.compile(r"[^\s'=]*_from_python/(responses)\.(jsonl|parquet)")  # the file of a table that is scored
+_RESPONSES = re.compile(r"[^\s'=]*_from_python/(responses)_\w+\.(jsonl|parquet)")  # the file of a table that is scored
 _KINDS = {kind.exit_code: kind for kind in (ConfigError, CommandFailed, OutputDisplaced)}
 # A notebook sets these for its ! commands, which have a terminal and are killed by its stop button.
 _NOT_PASSED_ON = ("JPY_PARENT_PID", "FORCE_COLOR", "CLICOLOR_FORCE", "NODE_RANK")

@@ -137,18 +137,19 @@ def test_no_call_loses_the_inputs_of_a_run(monkeypatch, tmp_path):
             Path("out/checkpoints", step).mkdir(parents=True)
         return True
 
-    def files_after(prompt, **keywords):
+    def files_after(text, **keywords):
         with contextlib.suppress(ConfigError):
-            nemo_aligner.train("m", prompts=[prompt], run="out", **keywords)
-        return {path.name: json.loads(path.read_text())["prompt"] for path in Path().glob("out_from_python/*")}
+            nemo_aligner.train("m", prompts=[text], reward=functools.partial(str, text), run="out", **keywords)
+        return {path.name: path.read_bytes() for path in Path().glob("out_from_python/*")}
 
     monkeypatch.setattr(jobs, "run_command", job)
     assert files_after("a", seed=0) == files_after("a", dry_run=True) == {} and list(Path().iterdir()) == []
-    assert (kept := files_after("a", max_steps=1)) == {"prompts.jsonl": "a"}
+    assert len(kept := files_after("a", max_steps=1)) == 2
     assert files_after("a", dry_run=True) == files_after("b", dry_run=True, validation=["c"]) == kept
     assert files_after("b", seed=0) == files_after("b") == kept
     continued = files_after("b", max_steps=2)
-    assert continued.pop("prompts.jsonl") == "b" and list(continued.values()) == ["a"]
+    assert len(continued) == 4 and set(kept.values()) < set(continued.values())
+    assert [name for name in kept if continued[name] != kept[name]] == ["reward_1_str.pickle"]
 
 
 @pytest.mark.parametrize("output", [None, "scored.jsonl"])

@@ -91,7 +91,8 @@ def _sources() -> Iterator[str]:
         yield path.read_text()
     for path in REPOSITORY.glob("examples/**/*.ipynb"):
         cells = json.loads(path.read_text())["cells"]
-        yield from ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+        codes = ("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
+        yield from (re.sub(r"(?m)^[%!].*", "", code) for code in codes)  # IPython's commands are not Python
     for path in [REPOSITORY / "README.md", *REPOSITORY.glob("docs/**/*.md")]:
         yield from re.findall(r"```python\n(.*?)```", path.read_text(), re.DOTALL)
         yield from re.findall(r"\.py <<'END'\n(.*?)\nEND\n", path.read_text(), re.DOTALL)  # scripts in shell blocks

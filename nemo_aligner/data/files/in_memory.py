@@ -31,7 +31,11 @@ def _are_columns(values: Mapping) -> bool:
     """Return whether a dict is a batch such as `dataset[:2]`. Lists of dicts alone may be splits, or a single chat."""
     columns = list(values.values())
     is_table = all(isinstance(each, list) and len(each) == len(columns[0]) for each in columns)
-    return is_table and any(not isinstance(value, dict) for column in columns for value in column)
+    return (
+        is_table
+        and "train" not in values
+        and any(not isinstance(value, dict) for column in columns for value in column)
+    )
 
 
 def _value(value: Any) -> Any:
