@@ -51,11 +51,10 @@ def write_final_model(callback: Any, write: Callable[[], None], is_only_copy: bo
             continue
         if is_only_copy and (rescued := _rescue(save.trainer, path.name)) is not None:
             raise ConfigError(f"{problem}; the last model is in {rescued} instead: move it to a safe place") from error
-        lost = "the steps since the last checkpoint are lost; " * is_only_copy
-        raise ConfigError(
-            f"{problem}; {lost}make room, and start the same command again, which resumes from its last checkpoint, "
-            f"{callback.last_model_path.removesuffix('.ckpt') or 'none'}"
-        ) from error
+        lost = "the steps that no checkpoint has are lost; " * is_only_copy
+        last = callback.last_model_path.removesuffix(".ckpt")
+        again = f"resumes from its last checkpoint, {last}" if last else "trains from the start"
+        raise ConfigError(f"{problem}; {lost}make room, and start the same command again, which {again}") from error
 
 
 def _failure_of(write: Callable[[], None]) -> OSError | None:

@@ -11,6 +11,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 import torch
+from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints, is_current, steps_in_archive
 from nemo_aligner.commands.interruptions import ending_command
@@ -44,6 +45,7 @@ from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.storage.claim import failing, report_displaced
 from nemo_aligner.storage.run_folder import RunFolder
 from nemo_aligner.terminal import show, waiting
+from nemo_aligner.words import step_name
 
 
 @exit_on_config_error()
@@ -86,18 +88,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         _export(folder, settings, archive)
         return
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
-        num_steps, max_steps = steps_in_archive(folder.archive), config.trainer.rs.max_steps
-        ahead = f"{folder.archive} has the model of step {num_steps}, but no checkpoint does"
-        ends_earlier = stored.step > 0 and 0 < max_steps < num_steps - config.model.rs.sft_steps
-        if ends_earlier or not stored.has_work_left:
-            raise ConfigError(
-                f"{ahead}, and this command would replace it with that of an earlier step; export it with "
-                "`megatron-rs convert`, or move it away first"
-            )
-        log.warning(
-            f"{ahead}, so this run trains from step {stored.step} and then replaces it; to keep it, stop now and give "
-            "it as the model of another --run"
-        )
+        _check_replacement(folder.archive, stored, config)
     start = _Start(folder, stored, resolution, is_legacy, inputs)
     start.trainer_class, start.model_class = subclasses
     torch.multiprocessing.set_start_method("spawn", force=True)
@@ -152,6 +143,22 @@ class _Start(Supervisor):
 
     def finished(self) -> None:
         self.saved(None)
+
+
+def _check_replacement(archive: Path, stored: StoredRun, config: DictConfig) -> None:
+    """Warn that an archive which is ahead of its checkpoints is trained again; refuse to replace it with less."""
+    num_steps, num_sft_steps = steps_in_archive(archive), config.model.rs.sft_steps
+    ahead = f"{archive} has the model of {step_name(num_steps, num_sft_steps)}, but no checkpoint does"
+    ends_earlier = stored.step > 0 and 0 < config.trainer.rs.max_steps < num_steps - num_sft_steps
+    if ends_earlier or not stored.has_work_left:
+        raise ConfigError(
+            f"{ahead}, and this command would replace it with that of an earlier step; export it with "
+            "`megatron-rs convert`, move it away first, or raise --max-steps"
+        )
+    effect = "starts over, and moves that archive into a run_N subfolder, where it still takes disk space"
+    if stored.step > 0:
+        effect = f"continues after {step_name(stored.step, num_sft_steps)} and then replaces it"
+    log.warning(f"{ahead}, so this run {effect}; to build on it, stop now and give it as the model of another --run")
 
 
 def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:

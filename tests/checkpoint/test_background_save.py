@@ -359,7 +359,7 @@ def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp
             run.callback.write_missing_archive()
     message, archive = str(refused.value), run.callback._format_nemo_checkpoint_name()
     assert message.startswith(f"{archive} could not be written (") and "\n" not in message
-    assert "No space left on device" in message and message.endswith(f"from its last checkpoint, {last}")
+    assert "No space left on device" in message and message.endswith(f"checkpoint, {last}".removesuffix(".ckpt"))
     assert sorted(tmp_path.iterdir()) == before
     run.callback.write_missing_archive()
     assert sorted(tmp_path.iterdir()) == sorted([*before, Path(archive)])
@@ -435,7 +435,7 @@ def test_the_last_checkpoint_makes_room_only_once_the_archive_is_written(run, tm
     monkeypatch.setattr(save, "wait_minutes", 0)
     if archive_fails:
         monkeypatch.setattr(archive_writer, "_move_content", fail)
-        with pytest.raises(ConfigError, match=r"since the last checkpoint are lost; .*step=1-"):
+        with pytest.raises(ConfigError, match=r"that no checkpoint has are lost; .*step=1-"):
             end(run)
     else:
         assert saving.is_current(end(run), holds_best=False)

@@ -122,7 +122,7 @@ def test_advice_for_an_odd_number_of_gpus_or_a_small_host(machine, monkeypatch):
 
 def test_the_longest_sequence_that_doctor_names_fits(machine, log_lines):
     machine(1, 24)
-    line = doctor.report_on_model(folder_of("Qwen2.5-7B"))[-1]
+    (line,) = (each for each in doctor.report_on_model(folder_of("Qwen2.5-7B")) if "tokens" in each and "up to" in each)
     length = int(re.search(r"up to ([\d,]+) tokens", line)[1].replace(",", ""))
     planned("Qwen2.5-7B", lora=True, max_length=length // 2)
     assert not any("may take" in line for line in log_lines)
