@@ -11,7 +11,6 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 import torch
-from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints, is_current, steps_in_archive
 from nemo_aligner.commands.interruptions import ending_command
@@ -88,7 +87,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         _export(folder, settings, archive)
         return
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
-        _check_replacement(folder.archive, stored, config)
+        _check_replacement(folder.archive, stored, settings)
     start = _Start(folder, stored, resolution, is_legacy, inputs)
     start.trainer_class, start.model_class = subclasses
     torch.multiprocessing.set_start_method("spawn", force=True)
@@ -145,11 +144,11 @@ class _Start(Supervisor):
         self.saved(None)
 
 
-def _check_replacement(archive: Path, stored: StoredRun, config: DictConfig) -> None:
+def _check_replacement(archive: Path, stored: StoredRun, settings: RunSettings) -> None:
     """Warn that an archive which is ahead of its checkpoints is trained again; refuse to replace it with less."""
-    num_steps, num_sft_steps = steps_in_archive(archive), config.model.rs.sft_steps
+    num_steps, num_sft_steps = steps_in_archive(archive), settings.model.rs.sft_steps
     ahead = f"{archive} has the model of {step_name(num_steps, num_sft_steps)}, but no checkpoint does"
-    ends_earlier = stored.step > 0 and 0 < config.trainer.rs.max_steps < num_steps - num_sft_steps
+    ends_earlier = stored.step > 0 and 0 < settings.trainer.rs.max_steps < num_steps - num_sft_steps
     if ends_earlier or not stored.has_work_left:
         raise ConfigError(
             f"{ahead}, and this command would replace it with that of an earlier step; export it with "
