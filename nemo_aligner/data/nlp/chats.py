@@ -1,11 +1,12 @@
 """Chats in the forms in which data sets publish them, as a model's chat template takes them."""
 
-import ast
 import contextlib
 import functools
 import json
 import re
 
+from nemo_aligner.chat.messages import ThinkTags
+from nemo_aligner.chat.python_text import python_literal
 from nemo_aligner.chat.reasoning import REASONING_PARTS, reasoning_of
 from nemo_aligner.log import log
 
@@ -79,7 +80,7 @@ def as_chat(value: list | dict | str) -> list[dict]:
         raise ValueError(f'"messages" is {value!r:.40}; make it a list of chat messages, or the text of one')
     parts = [part for message in messages for part in _turn(message)]
     # A table fills missing keys with null, also among the arguments of calls; elsewhere a null argument is meant.
-    is_filled = any(isinstance(part, dict) and part.get("tool_calls", ()) is None for part in parts)
+    is_filled = any(map(_has_filled_key, parts))
     chat: list[dict] = []
     for part in parts:
         message = _message(part, is_filled)
@@ -91,6 +92,12 @@ def as_chat(value: list | dict | str) -> list[dict]:
     if any("tool_calls" in message for message in chat):
         return [{**message, "role": "tool"} if message["role"] == "function" else message for message in chat]
     return chat
+
+
+def _has_filled_key(message: object) -> bool:
+    """Return whether a message has null for its calls. OpenAI's client writes an assistant's `function_call` so."""
+    keys = _CALL_KEYS if isinstance(message, dict) and message.get("role") == "user" else ["tool_calls"]
+    return isinstance(message, dict) and any(message.get(key, ()) is None for key in keys)
 
 
 def without_nulls(value):
@@ -123,7 +130,7 @@ def _opened(value):
 
 def literal(text: str) -> object:
     """The value that a text spells in JSON or in Python, as pandas writes it into a table; None if it is neither."""
-    for parse in (json.loads, ast.literal_eval):
+    for parse in (json.loads, python_literal):
         try:
             return parse(text)
         except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
@@ -158,7 +165,8 @@ def _message(message, is_filled: bool) -> dict:
     name = found.pop("from", None) if "role" not in found else found["role"]
     content = found.pop("value", found.pop("text", None)) if "content" not in found else found["content"]
     if name in CALL_ROLES:
-        name, content, calls = "assistant", "", _listed(content) or calls
+        thought, written = ThinkTags().split(content) if isinstance(content, str) else ("", content)
+        name, content, calls = "assistant", thought, _listed(written) or calls
     role = role_of(str(name))
     if isinstance(content, list) and all(isinstance(part, dict) for part in content) and _are_parts(content, role):
         calls += [call for part in content if part.get("type") == "tool_call" for call in _listed(_text_of(part))]

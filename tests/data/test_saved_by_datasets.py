@@ -1,0 +1,84 @@
+"""Rows give the same prompts, references and targets in each format that `datasets` writes."""
+
+import json
+
+import datasets
+import pytest
+from datasets import Features, Json, List, Value
+
+from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
+from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
+from tests.support.files import write
+
+CALLS = [{"name": "weather", "arguments": {"city": "007"}}, {"name": "time", "arguments": {"zone": [1, 2]}}]
+FUNCTIONS = [
+    {"name": name, "description": "Looks it up.", "parameters": {"type": "object", "properties": {key: {"type": kind}}}}
+    for name, key, kind in (("weather", "city", "string"), ("time", "zone", "array"))
+]
+TOOLS = [{"type": "function", "function": each} for each in FUNCTIONS]
+USER = {"role": "user", "content": "Well?"}
+
+
+def calling(call, **more):
+    return {"role": "assistant", "tool_calls": [{"id": "call1", "type": "function", "function": call}], **more}
+
+
+def turn(name, value):
+    return {"from": name, "value": value}
+
+
+LAYOUTS = {
+    "answer": lambda call: {"question": "Well?", "tools": TOOLS, "answer": [call]},
+    "openai": lambda call: {"messages": [USER, calling(call)], "tools": TOOLS},
+    "text arguments": lambda call: {
+        "messages": [USER, calling({**call, "arguments": json.dumps(call["arguments"])}, content="")], "tools": TOOLS
+    },
+    "whole chat": lambda call: {
+        "messages": [USER, calling(call), {"role": "tool", "tool_call_id": "call1", "content": "3"},
+                     {"role": "assistant", "content": "It is 3."}],
+        "tools": TOOLS,
+    },
+    "completion": lambda call: {"prompt": [USER], "completion": [calling(call)], "tools": TOOLS},
+    "legacy": lambda call: {"messages": [USER, {"role": "assistant", "function_call": call}], "functions": FUNCTIONS},
+    "xlam": lambda call: {"query": "Well?", "tools": FUNCTIONS, "answers": [call]},
+    "sharegpt": lambda call: {
+        "conversations": [turn("human", "Well?"), turn("function_call", json.dumps(call))], "tools": FUNCTIONS
+    },
+}  # fmt: skip
+
+
+def as_json(value):
+    return Value("string") if isinstance(value, str) else List(Json()) if isinstance(value, list) else Json()
+
+
+STORAGE = {
+    "filled with nulls": lambda rows: datasets.Dataset.from_list(rows),
+    "json where irregular": lambda rows: datasets.Dataset.from_list(rows, on_mixed_types="use_json"),
+    "lists of json": lambda rows: datasets.Dataset.from_list(
+        rows, Features({k: as_json(x) for k, x in rows[0].items()})
+    ),
+}
+
+
+def understood(path):
+    file = PromptFile(str(path), RecordForm(keeps_originals=True))
+    return [
+        ({key: record.get(key) for key in PROMPT_KEYS}, without_null_arguments(reference_calls(record)), file.answer(n))
+        for n, record in enumerate(file)
+    ]
+
+
+@pytest.mark.parametrize("storage", STORAGE)
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_tables_are_read_as_json_lines_are(layout, storage, tmp_path, request):
+    if (layout, storage) == ("completion", "filled with nulls"):
+        reason = "nothing in a lone message shows that its null arguments were filled in, so the target keeps them"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+    write(tmp_path / "rows.jsonl", rows := [LAYOUTS[layout](call) for call in CALLS])
+    (dataset := STORAGE[storage](rows)).to_parquet(tmp_path / "rows.parquet")
+    dataset.save_to_disk(tmp_path / "saved")
+    for name in ("rows.parquet", "saved"):
+        assert understood(tmp_path / name) == understood(tmp_path / "rows.jsonl")
+        assert storage == "filled with nulls" or list(RecordFile(str(tmp_path / name))) == rows
