@@ -143,6 +143,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     # true: SFT learns only the first entry of a list of reference answers; null: true if a reward is exact_match or
     # math
     accepted_answers: null
+    # true: SFT learns a list of reference answers whole, as JSON, unless accepted_answers is true; null: true if a
+    # reward is json_match
+    whole_lists: null
     allow_empty_prompts: false # accept records without a prompt, for an environment whose reset gives the task
     # read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so
     legacy_reading: null

@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from nemo_aligner.chat import harmony
 from nemo_aligner.chat.call_syntax import STRING_DELIMITER, read_braced_call, read_call_list
 from nemo_aligner.chat.messages import Call, as_call
+from nemo_aligner.chat.python_text import parse_python, python_literal
 
 # The JSON schema of each parameter of each tool. XML formats need it to tell the string "7" from the number.
 Parameters = Mapping[str, Mapping[str, Any]]
@@ -130,7 +132,7 @@ def _read_literal(text: str, start: int, end: str, problem: str) -> tuple[Any, i
     """
     for stop in _possible_ends(text, end):
         try:
-            return _literal(ast.parse(text[start:stop].strip(), mode="eval").body), stop
+            return _literal(parse_python(text[start:stop].strip(), "eval").body), stop
         except (SyntaxError, ValueError):
             continue
     raise ValueError(problem)
@@ -154,11 +156,22 @@ def _read_mistral(text: str, end: str, parameters: Parameters) -> tuple[list[Cal
     return [as_call({"name": found[1], "arguments": arguments, "id": found[2]})], position
 
 
+# The arguments are JSON between single quotes, which may contain unescaped ones.
+_GLAIVE_CALL = re.compile(r"""\s*\{\s*"name":\s*"([^"]+)",\s*"arguments":\s*'(|.*?\}\s*)'\s*\}""", re.DOTALL)
+
+
+def _read_glaive(text: str, end: str, parameters: Parameters) -> tuple[list[Call], int]:
+    """Parse one tool call of Glaive's dataset, and return it in a list, with the number of characters consumed."""
+    if (found := _GLAIVE_CALL.match(text)) is None:
+        return _read_json(text, end, parameters)
+    return [as_call({"name": found[1], "arguments": found[2].replace("\\'", "'")})], found.end()
+
+
 def _read_python(text: str, end: str, _: Parameters) -> tuple[list[Call], int]:
     """Parse tool calls, one `name(argument=value)` per line, and return them with the number of characters consumed."""
     for stop in _possible_ends(text, end):
         try:
-            lines = ast.parse(text[:stop].strip()).body
+            lines = parse_python(text[:stop].strip()).body
         except SyntaxError:
             continue
         if not lines:
@@ -231,7 +244,9 @@ def _typed(text: str, schema: Any) -> Any:
     Otherwise it is parsed as JSON or as a Python literal, where that is possible.
     """
     types = set()
-    for option in [schema, *schema.get("anyOf", ())] if isinstance(schema, dict) else ():
+    for option in [schema, *schema.get("anyOf", ()), *schema.get("oneOf", ())] if isinstance(schema, dict) else ():
+        if "type" not in option and text in (option.get("enum") or ()):
+            return text
         kind = option.get("type", [])
         types.update(kind if isinstance(kind, list) else [kind])
     if "string" in types and not ("null" in types and text in ("null", "None")):
@@ -241,9 +256,18 @@ def _typed(text: str, schema: Any) -> Any:
     except ValueError:
         pass
     try:
-        return ast.literal_eval(text.strip())  # templates print True and None as Python does
+        return python_literal(text.strip())  # templates print True and None as Python does
     except (SyntaxError, TypeError, ValueError):
         return text
+
+
+def needs_quotes(call: Call, parameters: Parameters) -> str | None:
+    """Return the name of an argument whose value the XML format cannot express with this schema; None if it can."""
+    for name, value in call.arguments.items():
+        text = value if isinstance(value, str) else json.dumps(value, default=str)
+        if value is not None and _typed(text, parameters.get(call.name, {}).get(name)) != value:
+            return name
+    return None
 
 
 def _as_json(call: Call) -> str:
@@ -287,6 +311,7 @@ GEMMA = CallFormat(
     re.compile(re.escape(_GEMMA_BEGIN)), "<tool_call|>", _read_braced, separator="", stop="<|tool_response>"
 )
 FORMATS = (HERMES, QWEN_XML, MISTRAL, PHI, GRANITE, NEMOTRON, OLMO, LLAMA, LFM, LFM_UNESCAPED, GEMMA)
+GLAIVE = CallFormat(re.compile("<functioncall>"), "", _read_glaive)  # of a dataset; no chat template has it
 # Special tokens that stay in a response's text, since its calls cannot be read without them
 CALL_TOKENS = (LFM_BEGIN, LFM.end, _GEMMA_BEGIN, GEMMA.end, STRING_DELIMITER)
 
@@ -297,8 +322,10 @@ def calls_in_text(text: str, parameters: Parameters | None = None) -> list[Call]
     Raises:
         ValueError: if the text has the opening tag of a call, but no format with that tag can parse the call.
     """
+    if harmony.CHANNEL in text and (calls := harmony.parse(text.rstrip().removesuffix(harmony.END_OF_CALL))[2]):
+        return calls
     error = None
-    for each in (each for each in FORMATS if each is not LLAMA):
+    for each in (each for each in (*FORMATS, GLAIVE) if each is not LLAMA):
         try:
             if calls := each.parse(text, parameters)[1]:
                 return calls

@@ -14,7 +14,7 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
-from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, reads_alternatives
+from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, WHOLE_LISTS, compares_json, reads_alternatives
 
 
 @dataclass(frozen=True)
@@ -74,4 +74,6 @@ def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     read_escapes(cfg, "model.rs.sampling_params.end_strings")
     if OmegaConf.select(cfg, ACCEPTED_ANSWERS) is None and reads_alternatives(cfg.model.rs):
         OmegaConf.update(cfg, ACCEPTED_ANSWERS, True, force_add=True)
+    if OmegaConf.select(cfg, WHOLE_LISTS) is None and compares_json(cfg.model.rs):
+        OmegaConf.update(cfg, WHOLE_LISTS, True, force_add=True)
     return check_rs_config(cfg, has_archive)

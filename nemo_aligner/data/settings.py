@@ -87,6 +87,11 @@ class DataSettings(OpenSection):
         description="true: SFT learns only the first entry of a list of reference answers; null: true if a reward is "
         "exact_match or math",
     )
+    whole_lists: bool | None = Field(
+        None,
+        description="true: SFT learns a list of reference answers whole, as JSON, unless accepted_answers is true; "
+        "null: true if a reward is json_match",
+    )
     allow_empty_prompts: bool = Field(
         False, description="accept records without a prompt, for an environment whose reset gives the task"
     )

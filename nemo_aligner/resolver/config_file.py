@@ -24,7 +24,7 @@ from nemo_aligner.log import log
 from nemo_aligner.resolver.legacy_config_file import spell_out_rules
 from nemo_aligner.resolver.other_names import pointer
 from nemo_aligner.rewards.names import stored_target
-from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS
+from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, WHOLE_LISTS
 from nemo_aligner.settings import leaves, misspelt, plain, value_at
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
 
@@ -93,7 +93,7 @@ def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:
         yield from (*SPLIT, *_VALIDATION_SIZES)
     if flags.reward and _targets(content) not in (set(), set(map(stored_target, flags.reward))):
         yield from ("model.rs.accept", *SAMPLING_PLAN, "model.rs.num_val_rollouts_per_prompt", ACCEPTED_ANSWERS)
-        yield from ("model.rs.reward.num_workers", "model.rs.reward.sees", "model.rs.reward.weight")
+        yield from ("model.rs.reward.num_workers", "model.rs.reward.sees", "model.rs.reward.weight", WHOLE_LISTS)
     if flags.given & {"lora", "lora_rank"} and value_at(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", LR, RELATIVE_LR, "model.optim.name")
     if flags.temperature == 0 or flags.kl_penalty:

@@ -44,7 +44,14 @@ from nemo_aligner.resolver.reward_flags import (
 )
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
-from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, ONLY, function_sections, reads_alternatives
+from nemo_aligner.rewards.sources import (
+    ACCEPTED_ANSWERS,
+    ONLY,
+    WHOLE_LISTS,
+    compares_json,
+    function_sections,
+    reads_alternatives,
+)
 from nemo_aligner.settings import leaves, value_at
 from nemo_aligner.storage.run_folder import earlier_settings, generated_prompts
 
@@ -148,6 +155,8 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
         raise ConfigError(f"--kwargs: a run cannot store the value of {error.key}, such as a date; quote it") from None
     if draft[ACCEPTED_ANSWERS] is None and reads_alternatives(draft.values.model.rs):
         draft.overwrite(ACCEPTED_ANSWERS, True, Origin.DERIVED, "the reward accepts any entry of a list")
+    if draft[WHOLE_LISTS] is None and compares_json(draft.values.model.rs):
+        draft.overwrite(WHOLE_LISTS, True, Origin.DERIVED, "the reward requires the whole list")
     _choose_response_format(request)
     model_settings = draft.settings.model
     if request.data.validation and model_settings.data.data_impl == "rollouts":

@@ -15,6 +15,7 @@ from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names, short_name
 
 ACCEPTED_ANSWERS = "model.data.accepted_answers"  # unless it is given, it follows `reads_alternatives`
+WHOLE_LISTS = "model.data.whole_lists"  # unless it is given, it follows `compares_json`
 ONLY = "model.rs.reward"  # the section of a single reward
 
 
@@ -109,5 +110,13 @@ def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> 
 
 def reads_alternatives(rs: DictConfig) -> bool:
     """Whether a reward of `model.rs` accepts any entry of a list of reference answers. `rs` need not be valid."""
-    targets = (section.get("target") for section in function_sections(rs).values() if section is not None)
-    return any(short_name(str(target)) in ("exact_match", "math") for target in targets)
+    return not _short_names(rs).isdisjoint(("exact_match", "math"))
+
+
+def compares_json(rs: DictConfig) -> bool:
+    """Return whether a reward of `model.rs` compares a response with its whole reference. `rs` need not be valid."""
+    return "json_match" in _short_names(rs)
+
+
+def _short_names(rs: DictConfig) -> set[str | None]:
+    return {short_name(str(each.get("target"))) for each in function_sections(rs).values() if each is not None}

@@ -155,7 +155,7 @@ class _Search:
             self._add_obstacle(RAW_TEXT, "as in", place)
             return
         if record.get("tools") or any(each.get("tool_calls") for each in messages):
-            self._add_obstacle(TOOLS, "as in", place)
+            self._add_obstacle(TOOLS, "each row's own, first in", place)
         has_system = messages[0]["role"] == "system"
         system, turns = messages[0]["content"] if has_system else None, messages[has_system:]
         turns = [{key: value for key, value in each.items() if key != "weight"} for each in turns]

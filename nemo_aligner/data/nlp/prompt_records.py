@@ -53,8 +53,8 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: a system prompt that was added to the chats earlier, and that `system_prompt` replaces.
-        system_column, allow_empty_prompts, assistant_turns, accepted_answers, legacy_reading, legacy_targets: see
-            `DataSettings`.
+        system_column, allow_empty_prompts, assistant_turns, accepted_answers, whole_lists, legacy_reading,
+            legacy_targets: see `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: whether records keep the original columns of their rows under `ORIGINAL`. All commands set it.
         target_labels: the label set, if SFT learns its names.
@@ -79,6 +79,7 @@ class RecordForm:
     target_labels: LabelSet | None = field(default=None, repr=False)
     response_format: str = field(default="", repr=False)
     labelled_column: str | None = field(default=None, repr=False)
+    whole_lists: bool = field(default=False, repr=False)
 
     def identity(self) -> dict[str, object]:
         """What saved responses depend on, by the fields' names, with the values that released versions stored.
@@ -119,6 +120,7 @@ class RecordForm:
             legacy_targets=bool(settings.legacy_targets),
             chat_template_kwargs=checked_defaults(_plain(settings.chat_template_kwargs)),
             accepted_answers=bool(settings.accepted_answers),
+            whole_lists=bool(settings.whole_lists) and not settings.accepted_answers,
             target_labels=saved_labels(data) if settings.sft_on_labels else None,
             response_format=saved_schema(data),
             labelled_column=unprotected(settings.labelled_column) or None,

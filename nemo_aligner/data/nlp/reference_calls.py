@@ -1,14 +1,16 @@
 """Reads the tool calls that a row has as its reference answer."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from nemo_aligner.chat.call_formats import Parameters, calls_in_text, parameters_of
 from nemo_aligner.chat.messages import Call, as_call, tools_of
 from nemo_aligner.chat.reasoning import without_reasoning
+from nemo_aligner.chat.unread_calls import looks_like_call
 from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, without_nulls
 from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.data.nlp.openai_rows import item_of
+from nemo_aligner.data.nlp.tool_datasets import with_standard_prompt
 from nemo_aligner.errors import one_line
 
 
@@ -59,6 +61,8 @@ def _calls_in_object(value: object, tools: Parameters) -> list[Call]:
     calls = calls_in_text(text := without_reasoning(str(value.get("content") or "")), tools)
     if not calls and (name := next((name for name in tools if f"{name}(" in text), None)):
         raise ValueError(f"it seems to call {name} in a notation that is not supported")
+    if not calls and looks_like_call(text, tools):
+        raise ValueError("it seems to be a call in a notation that is not supported")
     return calls
 
 
@@ -67,5 +71,11 @@ def _message_with_text(text: object, record: Mapping[str, Any]) -> dict | None:
 
     Returns that whole message, including any tool calls, or None.
     """
-    chats = (as_chat(value) for value in item_of(record).values() if is_valid_chat(value))
+    chats = (as_chat(value) for value in _columns_of(record) if is_valid_chat(value))
     return next((chat[-1] for chat in chats if chat[-1]["role"] == "assistant" and chat[-1]["content"] == text), None)
+
+
+def _columns_of(record: Mapping[str, Any]) -> Iterator[object]:
+    """Yield the values of the record's original row, and then its chat if the row has Glaive's layout."""
+    yield from (row := item_of(record)).values()
+    yield with_standard_prompt({"chat": row.get("chat")}).get("messages")

@@ -43,7 +43,8 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
         return with_call_ids(messages)[0]
     if messages or not tools_of(record):
         return None
-    target = value if column else record.get("answer")
+    is_empty_cell = isinstance(value, str) and not value.strip() and record.get("answer")
+    target = value if column and not is_empty_cell else record.get("answer")
     if not isinstance(parsed(target), (list, dict)) and target != "":  # a text is learned as it is written
         return None
     try:
@@ -99,7 +100,8 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
     """Return the SFT target text for a structured value (a number, a list or an object) in `column`.
 
     The target is the whole value as JSON, unless the value may be a list of alternatives. For a list of reference
-    answers, the target is the first entry if there is only one, or if `form.accepted_answers` is set.
+    answers, the target is the first entry if there is only one, or if `form.accepted_answers` is set; with
+    `form.whole_lists`, it is the whole list.
 
     Raises:
         ValueError: for other data that could be meant as one message, or as several answers.
@@ -107,7 +109,7 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
     is_response = column.lower() in RESPONSES
     if may_be_message(value):
         part, entries = "content", []
-    elif is_response and not may_be_samples(value):
+    elif (is_response and not may_be_samples(value)) or (not is_response and form.whole_lists):
         return as_json(value)
     elif isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value):
         part, entries = "0", value

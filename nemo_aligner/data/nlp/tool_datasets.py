@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from nemo_aligner.chat.call_formats import HERMES
+from nemo_aligner.chat.call_formats import GLAIVE, HERMES
 from nemo_aligner.chat.messages import Call, ThinkTags, as_call, assistant_message
 from nemo_aligner.data.nlp.chats import is_valid_chat, literal, without_nulls
 from nemo_aligner.data.nlp.columns import parsed
@@ -16,8 +16,6 @@ from nemo_aligner.data.nlp.prompt_forms import chat_column
 
 _GLAIVE_ROLES = {"USER": "user", "ASSISTANT": "assistant", "FUNCTION RESPONSE": "tool"}
 _GLAIVE_TURN = re.compile(rf"(?:^|\n)({'|'.join(_GLAIVE_ROLES)}):")
-# The arguments are JSON between single quotes, which may contain unescaped ones.
-_GLAIVE_CALL = re.compile(r"""\{\s*"name":\s*"([^"]+)",\s*"arguments":\s*'(.*)'\s*\}""", re.DOTALL)
 _HERMES_TOOLS = re.compile(r"<tools>\s*([\[{].*?)</tools>", re.DOTALL)
 # From the sentence that introduces the tools to the end of the example call.
 _HERMES_INSTRUCTIONS = re.compile(
@@ -111,17 +109,15 @@ def _from_glaive(system: str, chat: str) -> dict:
     for speaker, text in zip(pieces[::2], pieces[1::2], strict=True):
         content, is_call, call = text.replace("<|endoftext|>", "").partition("<functioncall>")
         if speaker == "ASSISTANT" and is_call:
-            messages.append(assistant_message(content.strip(), [_glaive_call(call.strip())]))
+            messages.append(assistant_message(content.strip(), _glaive_calls(call.strip())))
         else:
             messages.append({"role": _GLAIVE_ROLES[speaker], "content": (content + is_call + call).strip()})
     return {"messages": messages, **({"tools": tools} if tools else {})}
 
 
-def _glaive_call(text: str) -> Call:
-    quoted = _GLAIVE_CALL.fullmatch(text)
-    value = literal(text) if quoted is None else {"name": quoted[1], "arguments": quoted[2].replace("\\'", "'")}
+def _glaive_calls(text: str) -> list[Call]:
     try:
-        return as_call(value)
+        return GLAIVE.parse(f"<functioncall>{text}")[1]
     except ValueError as error:
         raise ValueError(f"the <functioncall> {text!r:.80} is malformed ({error}); correct or remove it") from None
 
@@ -173,7 +169,7 @@ def _from_xlam_parameters(parameters: dict) -> dict:
     for name, described in parameters.items():
         described = described if isinstance(described, dict) else {"type": described}
         python_type = str(described.get("type", ""))
-        kind = re.split(r"\W", python_type.lower())[0]
+        kind = re.split(r"\W", python_type.lower().removeprefix("optional["))[0]
         json_type = _PYTHON_TYPES.get(kind, kind if kind in _PYTHON_TYPES.values() else None)
         properties[name] = {**({"type": json_type} if json_type else {}), **_without(described, "type")}
         if "optional" not in python_type.lower():

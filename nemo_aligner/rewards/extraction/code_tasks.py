@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from itertools import takewhile
 
+from nemo_aligner.chat.python_text import parse_python
 from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.rewards.extraction.fences import code_blocks
 
@@ -19,7 +20,7 @@ _TOP_LEVEL = re.compile(r"^(?=[^\s#])", re.MULTILINE)
 def statements(code: str) -> list[ast.stmt]:
     """Return the top-level statements of Python code, or an empty list if the code does not parse."""
     try:
-        return ast.parse(code).body
+        return parse_python(code).body
     except (SyntaxError, ValueError, MemoryError, RecursionError):
         return []
 

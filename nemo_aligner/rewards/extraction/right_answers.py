@@ -1,10 +1,10 @@
 """What prompts have as their right answer, in the forms in which data sets are published."""
 
-import ast
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from nemo_aligner.chat.python_text import python_literal
 from nemo_aligner.data.nlp.choices import label_of, options_of
 from nemo_aligner.rewards.extraction.answers import question_of, solution_answers
 from nemo_aligner.rewards.extraction.choices import inline_options, listed_options
@@ -115,7 +115,7 @@ def _typed(value):
     if not isinstance(value, str) or not re.match(r"""\s*[\[{][\s{]*["'\]}]""", value):
         return value
     value = _OF_NUMPY.sub(lambda found: found[1] or ", ", value)
-    for read in (json.loads, ast.literal_eval):
+    for read in (json.loads, python_literal):
         try:
             found = read(value)
         except (ValueError, SyntaxError, MemoryError, RecursionError):

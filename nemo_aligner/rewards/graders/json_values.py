@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.chat.call_formats import needs_quotes, parameters_of
 from nemo_aligner.chat.messages import Call, tools_of
 from nemo_aligner.chat.response_format import parse_json
 from nemo_aligner.data.nlp.chats import without_nulls
@@ -63,6 +64,8 @@ class JSONMatch(Grader):
 class ToolCalls(Grader):
     """Scores 1 if a complete response makes the reference's calls, in any order, and no others. No call is run."""
 
+    version = 2
+
     def __call__(
         self,
         responses: Sequence[str],
@@ -80,7 +83,13 @@ class ToolCalls(Grader):
         reference_calls(record)
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
-        """Return a warning if the response has a tool call that cannot be parsed, which scores 0; otherwise None."""
+        """Return a warning if the response's call cannot be parsed, or its format cannot match; otherwise None."""
+        for call in reference_calls(record) if "<parameter=" in response else ():
+            if needs_quotes(call, parameters_of(tools_of(record))):
+                return (
+                    "tool_calls gives 0 to all responses to some rows: this model writes arguments without quotes, and "
+                    "their references do not have the types that the tools' schemas give. Correct the schemas' types"
+                )
         if tool_calls_of(response, tools_of(record)) is not None:
             return None
         return (
