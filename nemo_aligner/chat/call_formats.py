@@ -157,12 +157,12 @@ def _read_mistral(text: str, end: str, parameters: Parameters) -> tuple[list[Cal
 
 
 # The arguments are JSON between single quotes, which may contain unescaped ones.
-_GLAIVE_CALL = re.compile(r"""\s*\{\s*"name":\s*"([^"]+)",\s*"arguments":\s*'(|.*?\}\s*)'\s*\}""", re.DOTALL)
+_GLAIVE_CALL = re.compile(r"""\s*\{\s*"name":\s*"([^"]+)",\s*"arguments":\s*'(.*)'\s*\}""", re.DOTALL)
 
 
 def _read_glaive(text: str, end: str, parameters: Parameters) -> tuple[list[Call], int]:
     """Parse one tool call of Glaive's dataset, and return it in a list, with the number of characters consumed."""
-    if (found := _GLAIVE_CALL.match(text)) is None:
+    if (found := _GLAIVE_CALL.match(text.partition("<functioncall>")[0])) is None:
         return _read_json(text, end, parameters)
     return [as_call({"name": found[1], "arguments": found[2].replace("\\'", "'")})], found.end()
 
@@ -311,7 +311,7 @@ GEMMA = CallFormat(
     re.compile(re.escape(_GEMMA_BEGIN)), "<tool_call|>", _read_braced, separator="", stop="<|tool_response>"
 )
 FORMATS = (HERMES, QWEN_XML, MISTRAL, PHI, GRANITE, NEMOTRON, OLMO, LLAMA, LFM, LFM_UNESCAPED, GEMMA)
-GLAIVE = CallFormat(re.compile("<functioncall>"), "", _read_glaive)  # of a dataset; no chat template has it
+GLAIVE = CallFormat(re.compile(r"<functioncall>(?=\s*\{)"), "", _read_glaive)  # no chat template has it
 # Special tokens that stay in a response's text, since its calls cannot be read without them
 CALL_TOKENS = (LFM_BEGIN, LFM.end, _GEMMA_BEGIN, GEMMA.end, STRING_DELIMITER)
 

@@ -165,7 +165,9 @@ def _message(message, is_filled: bool) -> dict:
     name = found.pop("from", None) if "role" not in found else found["role"]
     content = found.pop("value", found.pop("text", None)) if "content" not in found else found["content"]
     if name in CALL_ROLES:
-        thought, written = ThinkTags().split(content) if isinstance(content, str) else ("", content)
+        thought, written = ThinkTags().split(content) if isinstance(content, str) else ("", "")
+        has_reasoning = thought and written.lstrip()[:1] in ("{", "[")
+        thought, written = (thought, written) if has_reasoning else ("", content)
         name, content, calls = "assistant", thought, _listed(written) or calls
     role = role_of(str(name))
     if isinstance(content, list) and all(isinstance(part, dict) for part in content) and _are_parts(content, role):

@@ -75,7 +75,7 @@ def _message_with_text(text: object, record: Mapping[str, Any]) -> dict | None:
     return next((chat[-1] for chat in chats if chat[-1]["role"] == "assistant" and chat[-1]["content"] == text), None)
 
 
-def _columns_of(record: Mapping[str, Any]) -> Iterator[object]:
+def _columns_of(record: Mapping[str, Any]) -> Iterator[Any]:
     """Yield the values of the record's original row, and then its chat if the row has Glaive's layout."""
     yield from (row := item_of(record)).values()
     yield with_standard_prompt({"chat": row.get("chat")}).get("messages")

@@ -43,8 +43,7 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
         return with_call_ids(messages)[0]
     if messages or not tools_of(record):
         return None
-    is_empty_cell = isinstance(value, str) and not value.strip() and record.get("answer")
-    target = value if column and not is_empty_cell else record.get("answer")
+    target = value if column and not _is_empty_cell(value, record) else record.get("answer")
     if not isinstance(parsed(target), (list, dict)) and target != "":  # a text is learned as it is written
         return None
     try:
@@ -76,7 +75,7 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
     value, column = whole_answer(record)
     if reading.response is not MISSING and (reading.last_messages or reading.response != value):
         value, column = reading.response, ""
-    elif value is MISSING:
+    elif value is MISSING or _is_empty_cell(value, record):
         value, column = record.get("answer"), reading.answer_column
     if form.legacy_targets:
         text, reasoning = cut_target(value, column), ""
@@ -94,6 +93,11 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
     if not isinstance(text, str) or not text.strip():
         raise ValueError(_lack_of_answer(record, reading, text))
     return {"role": "assistant", "content": text, **({"reasoning_content": reasoning} if reasoning else {})}
+
+
+def _is_empty_cell(response: object, record: dict) -> bool:
+    """Return whether a row with tools has a blank response beside its reference, as a table has for a call."""
+    return isinstance(response, str) and not response.strip() and bool(record.get("answer") and tools_of(record))
 
 
 def chosen_target(value: object, column: str, form: RecordForm) -> str:

@@ -117,7 +117,10 @@ def _from_glaive(system: str, chat: str) -> dict:
 
 def _glaive_calls(text: str) -> list[Call]:
     try:
-        return GLAIVE.parse(f"<functioncall>{text}")[1]
+        rest, calls = GLAIVE.parse(f"<functioncall>{text}")
+        if rest:
+            raise ValueError(f"{rest!r:.40} is no call")
+        return calls
     except ValueError as error:
         raise ValueError(f"the <functioncall> {text!r:.80} is malformed ({error}); correct or remove it") from None
 

@@ -11,7 +11,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.reference_calls import reference_calls
 from nemo_aligner.rewards.graders.json_values import ToolCalls
-from tests.rewards.graders.test_json_values import OSLO, TOOLS, call_rewards, tagged
+from tests.rewards.graders.test_json_values import OSLO, TOOLS, call_rewards
 from tests.support.commands import cli, dry_run, invoke  # noqa: F401
 from tests.support.files import write
 
@@ -29,8 +29,20 @@ UNREAD = [
     'Action: weather\nAction Input: {"city": "Oslo"}',
     '{"arguments": {"city": "Oslo"}, "tool": "weather"}',
     '<invoke name="weather"></invoke>',
+    'assistantcommentary to=functions.weather json{"city":"Oslo"}',
+    'Let me check: weather("Oslo")',
 ]
 REPLIES = ["I cannot book flights.", "The weather (in Oslo) is fine.", "I could use `weather`.", "[a link](x)", "[1]"]
+REPLIES += [
+    'Use api.weather(city="Oslo"), or def weather(city="Oslo"): pass.',
+    "I need a city before I call weather(city=...). Which city?",
+    'I have these tools: [{"name": "weather"}].',
+    "[x for x in f()]",
+    "[datetime.date(year=2020)]",
+    "<tool_calls>[]</tool_calls> No <tool_calls> or <functioncall> are needed.",
+    "Action: Final Answer\nAction Input: I cannot.",
+    '<|channel|>analysis<|message|>weather(city="x")?<|end|><|start|>assistant<|channel|>final<|message|>Where?',
+]
 
 
 def ending_with(role, text):
@@ -63,6 +75,15 @@ def test_replies_stay_replies():
 def test_a_call_may_follow_reasoning():
     record = ending_with("function_call", f"<think>\nLook it up.\n</think>\n\n{json.dumps(OSLO)}")
     assert [call.arguments for call in reference_calls(record)] == [OSLO["arguments"]]
+    for text in ("<think>x</think>", f"<think>{json.dumps(OSLO)}"):
+        with pytest.raises(ValueError, match="is not a list of tool calls"):
+            reference_calls(ending_with("function_call", text))
+
+
+@pytest.mark.parametrize("call", [f"{GLAIVE}\n{GLAIVE.removeprefix('<functioncall>')}", "<functioncall> x"])
+def test_no_part_of_a_glaive_call_is_lost(call):
+    with pytest.raises(ValueError, match="is malformed"):
+        with_prompt({"chat": f"USER: Rain?\nASSISTANT: {call}"}, FORM)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +113,8 @@ def test_parsing_prints_no_warning():
 def test_an_empty_cell_under_response_keeps_the_call(tmp_path):
     write(path := tmp_path / "rows.jsonl", [{"question": "Rain?", "tools": TOOLS, "answer": [OSLO], "response": ""}])
     assert [call["function"] for call in PromptFile(str(path), FORM).answer(0)["tool_calls"]] == [OSLO]
-    assert call_rewards([tagged(OSLO)], [OSLO]) == [1]
+    write(path := tmp_path / "texts.jsonl", [{"question": "Rain?", "tools": TOOLS, "answer": "Where?", "response": ""}])
+    assert PromptFile(str(path), FORM).answer(0)["content"] == "Where?"
 
 
 def test_json_match_learns_a_list_whole(dry_run, tiny_nemo):  # noqa: F811
