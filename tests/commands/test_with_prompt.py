@@ -168,7 +168,11 @@ TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "ob
             "a system message that differs between the rows (first in rows.jsonl, line 21",
         ),
         ([*chats(), *chats(chat_template_kwargs={"tone": "a"})], [], "template variables that differ"),
-        (chats(tools=[TOOL]), ["model.data.seq_length=1024", "model.encoder_seq_length=1024"], "tools (as in"),
+        (
+            chats(tools=[TOOL]),
+            ["model.data.seq_length=1024", "model.encoder_seq_length=1024"],
+            "tools (each row's own, first in",
+        ),
     ],
 )
 def test_a_prompt_that_cannot_be_added_is_refused_before_training(dry_run, rows, flags, problem):

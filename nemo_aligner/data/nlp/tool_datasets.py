@@ -119,7 +119,7 @@ def _glaive_calls(text: str) -> list[Call]:
     try:
         rest, calls = GLAIVE.parse(f"<functioncall>{text}")
         if rest:
-            raise ValueError(f"{rest!r:.40} is no call")
+            raise ValueError("it must be one object, with no text after it")
         return calls
     except ValueError as error:
         raise ValueError(f"the <functioncall> {text!r:.80} is malformed ({error}); correct or remove it") from None

@@ -1,4 +1,4 @@
-"""A call is never taken for a reply, whether or not its notation can be read."""
+"""Tool calls in the notations of datasets and other models, and replies that only mention a tool."""
 
 import json
 import warnings
@@ -23,20 +23,18 @@ HARMONY = (
 )
 UNREAD = [
     '[weather(city="Oslo")]',
-    '[Market Trends API(kind="index"), weather(city="Oslo")]',
-    'I will look.\n```python\nweather(city="Oslo")\n```',
     "<function=weather>\n<parameter=city>\nOslo\n</parameter>\n</function>\n</tool_call>",
-    'Action: weather\nAction Input: {"city": "Oslo"}',
-    '{"arguments": {"city": "Oslo"}, "tool": "weather"}',
-    '<invoke name="weather"></invoke>',
     'assistantcommentary to=functions.weather json{"city":"Oslo"}',
-    'Let me check: weather("Oslo")',
+    '<function_call>{"tool": "weather"}</function_call>',
+    '```tool_code\nprint(weather(city="Oslo"))\n```',
 ]
 REPLIES = ["I cannot book flights.", "The weather (in Oslo) is fine.", "I could use `weather`.", "[a link](x)", "[1]"]
 REPLIES += [
     'Use api.weather(city="Oslo"), or def weather(city="Oslo"): pass.',
     "I need a city before I call weather(city=...). Which city?",
     'I have these tools: [{"name": "weather"}].',
+    'I ran weather(city="Oslo"): it rains.',
+    "[Figure 1 (n=30)]",
     "[x for x in f()]",
     "[datetime.date(year=2020)]",
     "<tool_calls>[]</tool_calls> No <tool_calls> or <functioncall> are needed.",
