@@ -13,6 +13,7 @@ class Traits:
     Attributes:
         is_grader: it is a `Grader`.
         reads_tags, in_words, check_record, advice, expected_endings: see `Grader`; None where it keeps the default.
+        takes_objects: its reference is a whole object or list, not a value within one.
         labels_in_prose: the label set, if the grader accepts a label among other text.
         is_openai_grader: it runs a user's grader in OpenAI's form; see `OpenAIGrader`, also for the other attributes.
     """
@@ -29,3 +30,4 @@ class Traits:
     record_keys: frozenset[str] = frozenset()
     expected_endings: Callable[[Mapping], list[str]] | None = None
     labels_in_prose: LabelSet | None = None
+    takes_objects: bool = False

@@ -9,7 +9,6 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
-from nemo_aligner.rewards.names import short_name
 from nemo_aligner.rewards.traits import Traits
 
 
@@ -155,7 +154,7 @@ class Signature:
         for name in (name for name in takes.needed_keys if name not in keys):
             if name not in NO_KEYS:
                 column = likely_column(record, name)
-                if short_name(self.source.target) == "json_match" and column not in record:  # not a part of the value
+                if self.traits.takes_objects and column not in record:
                     column = column.partition(".")[0]
                 return (
                     f"the reward function takes {name!r}, which the prompt's keys {list(keys)} lack; choose one of "

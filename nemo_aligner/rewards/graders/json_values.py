@@ -4,6 +4,7 @@ import contextlib
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pydantic.dataclasses import dataclass
@@ -21,6 +22,7 @@ from nemo_aligner.rewards.extraction.fences import json_value_in
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.texts import as_sent, with_reasoning
+from nemo_aligner.rewards.traits import Traits
 
 _IN_ONE_LINE = re.compile(r"\A\s*```(?:json)?([\[{].*)```\s*\Z", re.DOTALL)  # Markdown takes it for no code block
 
@@ -41,6 +43,10 @@ class JSONMatch(Grader):
     ) -> list[float]:
         rows = zip(replies(responses, prompts, finished=finished), map(as_sent, responses), answer, strict=True)
         return judge_each(_is_value, list(rows))
+
+    @property
+    def traits(self) -> Traits:
+        return replace(super().traits, takes_objects=True)
 
     def check_record(self, record: Mapping[str, Any]) -> None:
         _reference_value(record.get("answer"))

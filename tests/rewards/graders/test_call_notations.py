@@ -11,9 +11,9 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.reference_calls import reference_calls
 from nemo_aligner.rewards.graders.json_values import ToolCalls
-from tests.rewards.graders.test_json_values import OSLO, TOOLS, call_rewards
 from tests.support.commands import cli, dry_run, invoke  # noqa: F401
 from tests.support.files import write
+from tests.support.weather_calls import OSLO, TOOLS, call_rewards
 
 FORM = RecordForm(keeps_originals=True)
 GLAIVE = f"""<functioncall> {{"name": "weather", "arguments": '{json.dumps(OSLO["arguments"])}'}}"""

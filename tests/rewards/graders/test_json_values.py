@@ -19,10 +19,8 @@ from tests.support.graded import graded
 from tests.support.mock_endpoint import reply, server  # noqa: F401
 from tests.support.sft import assistant, sft_rollouts, targets, user
 from tests.support.templates import TEMPLATES, ByteTokenizer
+from tests.support.weather_calls import BERN, OSLO, TOOLS, call_rewards
 
-PARAMETERS = {"type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer"}}}
-TOOLS = [{"type": "function", "function": {"name": "weather", "description": "Rain?", "parameters": PARAMETERS}}]
-OSLO, BERN = ({"name": "weather", "arguments": {"city": city, "days": 2}} for city in ("Oslo", "Bern"))
 FAMILIES = ["Qwen2.5", "Qwen3.5", "Mistral", "Llama", "OLMo", "SmolLM2"]
 
 
@@ -32,10 +30,6 @@ def tagged(*calls):
 
 def as_openai(*calls):
     return [{"id": "1", "type": "function", "function": {**x, "arguments": json.dumps(x["arguments"])}} for x in calls]
-
-
-def call_rewards(responses, answer):
-    return graded("json_values.ToolCalls", responses, {"answer": answer, "tools": TOOLS})
 
 
 @pytest.mark.parametrize("as_text", [False, True])
