@@ -121,7 +121,7 @@ def weights_of(archive):
         return json.load(found.extractfile("model_weights.ckpt"))
 
 
-def _train(config, for_nemo, trainer, user_code, supervisor, hosts):
+def _train(config, for_nemo, trainer, user_code, supervisor, hosts, disk):
     """Saves a checkpoint after each step. Its weights are the list of the recipes of its steps."""
     cfg = config.values
     run = Path(cfg.exp_manager.explicit_log_dir)
