@@ -82,3 +82,51 @@ def test_tables_are_read_as_json_lines_are(layout, storage, tmp_path, request):
     for name in ("rows.parquet", "saved"):
         assert understood(tmp_path / name) == understood(tmp_path / "rows.jsonl")
         assert storage == "filled with nulls" or list(RecordFile(str(tmp_path / name))) == rows
+
+
+def messages_of(path):
+    return next(iter(PromptFile(str(path), RecordForm())))["messages"]
+
+
+def stored(messages, message_type, path):
+    datasets.Dataset.from_list([{"messages": messages}], Features(messages=List(message_type))).to_parquet(path)
+    return path
+
+
+@pytest.mark.parametrize("storage", ["JSON Lines", "messages as JSON", "arguments as JSON"])
+def test_a_null_argument_that_no_table_filled_in_is_kept(storage, tmp_path):
+    call = {"name": "weather", "arguments": {"city": None}}
+    user = {**USER, "function_call": None}
+    messages = [user, {"role": "assistant", "content": "", "function_call": call}, user]
+    text = Value("string")
+    if storage == "JSON Lines":
+        write(path := tmp_path / "rows.jsonl", [{"messages": messages}])
+    else:
+        struct = {"role": text, "content": text, "function_call": {"name": text, "arguments": Json()}}
+        path = stored(messages, Json() if storage == "messages as JSON" else struct, tmp_path / "rows.parquet")
+    assert messages_of(path)[1]["tool_calls"][0]["function"] == call
+
+
+@pytest.mark.parametrize(("role", "key"), [("role", "content"), ("from", "value")])
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ({"city": "Oslo"}, '{"city":"Oslo"}'),
+        ([{"city": "Oslo"}], '[{"city":"Oslo"}]'),
+        ([1, 2], "[1,2]"),
+        (7, "7"),
+        ("Well?", "Well?"),
+        ([{"type": "text", "text": "Well?"}], "Well?"),
+    ],
+)
+def test_data_as_a_messages_content_is_read_as_its_json_text(content, expected, role, key, tmp_path):
+    path = stored([{role: "user", key: content}], {role: Value("string"), key: Json()}, tmp_path / "rows.parquet")
+    assert messages_of(path) == [{"role": "user", "content": expected}]
+
+
+def test_other_data_under_the_keys_of_a_message_is_decoded(tmp_path):
+    rows = [{"payment": {"from": "Oslo", "value": {"NOK": 3}}, "log": {"function_call": {"error": None}}}]
+    text = Value("string")
+    features = Features(payment={"from": text, "value": Json()}, log={"function_call": {"error": text}})
+    datasets.Dataset.from_list(rows, features).to_parquet(tmp_path / "rows.parquet")
+    assert list(RecordFile(str(tmp_path / "rows.parquet"))) == rows

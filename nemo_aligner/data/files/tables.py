@@ -5,7 +5,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from operator import methodcaller
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -13,6 +12,7 @@ import pyarrow.ipc
 import pyarrow.parquet
 
 from nemo_aligner.data.files.json_values import as_in_json
+from nemo_aligner.data.files.nested_values import decoded, needs_decoding
 from nemo_aligner.data.files.unpacking import Content
 from nemo_aligner.log import warn_once
 
@@ -171,22 +171,9 @@ def _reader(kind: pa.DataType) -> Callable[[pa.Scalar], object]:
         return methodcaller("as_py")
     if isinstance(kind, (pa.ListType, pa.LargeListType, pa.FixedSizeListType)) and types.is_floating(kind.value_type):
         return _numbers
-    if _any_type(kind, lambda each: isinstance(each, pa.JsonType)):
-        return lambda value: as_in_json(_decoded(value.as_py(), kind))
+    if _any_type(kind, needs_decoding):
+        return lambda value: as_in_json(decoded(value.as_py(), kind))
     return _nested
-
-
-def _decoded(value: Any, kind: pa.DataType) -> object:
-    """Return a value with its JSON texts decoded. `datasets` stores objects with irregular keys so, at any depth."""
-    if value is None:
-        return None
-    if isinstance(kind, pa.JsonType):
-        return json.loads(value)
-    if isinstance(value, dict):
-        return {field.name: _decoded(value[field.name], field.type) for field in kind}
-    if isinstance(value, tuple):  # an entry of a map
-        return [_decoded(each, field.type) for each, field in zip(value, kind, strict=True)]
-    return [_decoded(each, kind.field(0).type) for each in value] if isinstance(value, list) else value
 
 
 def _nested(value: pa.Scalar):

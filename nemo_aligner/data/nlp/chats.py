@@ -80,7 +80,7 @@ def as_chat(value: list | dict | str) -> list[dict]:
         raise ValueError(f'"messages" is {value!r:.40}; make it a list of chat messages, or the text of one')
     parts = [part for message in messages for part in _turn(message)]
     # A table fills missing keys with null, also among the arguments of calls; elsewhere a null argument is meant.
-    is_filled = any(map(_has_filled_key, parts))
+    is_filled = any(isinstance(part, dict) and part.get("tool_calls", ()) is None for part in parts)
     chat: list[dict] = []
     for part in parts:
         message = _message(part, is_filled)
@@ -92,12 +92,6 @@ def as_chat(value: list | dict | str) -> list[dict]:
     if any("tool_calls" in message for message in chat):
         return [{**message, "role": "tool"} if message["role"] == "function" else message for message in chat]
     return chat
-
-
-def _has_filled_key(message: object) -> bool:
-    """Return whether a message has null for its calls. OpenAI's client writes an assistant's `function_call` so."""
-    keys = _CALL_KEYS if isinstance(message, dict) and message.get("role") == "user" else ["tool_calls"]
-    return isinstance(message, dict) and any(message.get(key, ()) is None for key in keys)
 
 
 def without_nulls(value):
