@@ -19,6 +19,7 @@ FUNCTIONS = [
 ]
 TOOLS = [{"type": "function", "function": each} for each in FUNCTIONS]
 USER = {"role": "user", "content": "Well?"}
+TEXT = Value("string")
 
 
 def calling(call, **more):
@@ -79,6 +80,9 @@ def test_tables_are_read_as_json_lines_are(layout, storage, tmp_path, request):
     write(tmp_path / "rows.jsonl", rows := [LAYOUTS[layout](call) for call in CALLS])
     (dataset := STORAGE[storage](rows)).to_parquet(tmp_path / "rows.parquet")
     dataset.save_to_disk(tmp_path / "saved")
+    if (layout, storage) == ("completion", "json where irregular"):  # only the arguments are JSON, and stay its text
+        as_text = [{**call, "arguments": json.dumps(call["arguments"], separators=(",", ":"))} for call in CALLS]
+        rows = [LAYOUTS[layout](call) for call in as_text]
     for name in ("rows.parquet", "saved"):
         assert understood(tmp_path / name) == understood(tmp_path / "rows.jsonl")
         assert storage == "filled with nulls" or list(RecordFile(str(tmp_path / name))) == rows
@@ -98,22 +102,23 @@ def test_a_null_argument_that_no_table_filled_in_is_kept(storage, tmp_path):
     call = {"name": "weather", "arguments": {"city": None}}
     user = {**USER, "function_call": None}
     messages = [user, {"role": "assistant", "content": "", "function_call": call}, user]
-    text = Value("string")
     if storage == "JSON Lines":
         write(path := tmp_path / "rows.jsonl", [{"messages": messages}])
     else:
-        struct = {"role": text, "content": text, "function_call": {"name": text, "arguments": Json()}}
+        struct = {"role": TEXT, "content": TEXT, "function_call": {"name": TEXT, "arguments": Json()}}
         path = stored(messages, Json() if storage == "messages as JSON" else struct, tmp_path / "rows.parquet")
     assert messages_of(path)[1]["tool_calls"][0]["function"] == call
 
 
-@pytest.mark.parametrize(("role", "key"), [("role", "content"), ("from", "value")])
+@pytest.mark.parametrize(("role", "key"), [("role", "content"), ("from", "value"), ("from", "text")])
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
         ({"city": "Oslo"}, '{"city":"Oslo"}'),
         ([{"city": "Oslo"}], '[{"city":"Oslo"}]'),
-        ([1, 2], "[1,2]"),
+        ([{"text": "Oslo", "label": "LOC"}], '[{"text":"Oslo","label":"LOC"}]'),
+        ([{"type": "LOC", "text": "Oslo"}], '[{"type":"LOC","text":"Oslo"}]'),
+        ([], "[]"),
         (7, "7"),
         ("Well?", "Well?"),
         ([{"type": "text", "text": "Well?"}], "Well?"),
@@ -124,9 +129,48 @@ def test_data_as_a_messages_content_is_read_as_its_json_text(content, expected, 
     assert messages_of(path) == [{"role": "user", "content": expected}]
 
 
+WITH_NULL = {"name": "weather", "arguments": {"city": None}}
+
+
+@pytest.mark.parametrize(
+    ("messages", "message_type"),
+    [
+        (
+            [turn("human", "Well?"), turn("function_call", WITH_NULL), turn("observation", {"rain": None})],
+            {"from": TEXT, "value": Json()},
+        ),
+        (
+            [USER, {"role": "assistant", "tool_calls": [WITH_NULL]}, {"role": "tool", "content": {"rain": None}}],
+            {"role": TEXT, "content": Json(), "tool_calls": List({"name": TEXT, "arguments": Json()})},
+        ),
+    ],
+)
+def test_calls_and_results_keep_the_nulls_within_json_text(messages, message_type, tmp_path):
+    _, call, result = messages_of(stored(messages, message_type, tmp_path / "rows.parquet"))
+    assert call["tool_calls"][0]["function"] == WITH_NULL
+    assert json.loads(result["content"]) == {"rain": None}
+
+
+@pytest.mark.parametrize(
+    ("chat", "chat_type"),
+    [
+        ([{"human": "Well?", "assistant": {"a": 1}}], List({"human": TEXT, "assistant": Json()})),
+        (
+            {"role": ["user", "assistant"], "content": ["Well?", {"a": 1}]},
+            {"role": List(TEXT), "content": List(Json())},
+        ),
+    ],
+    ids=["pairs", "columns"],
+)
+def test_data_is_json_text_in_the_other_layouts_of_a_chat(chat, chat_type, tmp_path):
+    datasets.Dataset.from_list([{"messages": chat}], Features(messages=chat_type)).to_parquet(tmp_path / "rows.parquet")
+    assert next(iter(PromptFile(str(tmp_path / "rows.parquet"), RecordForm())))["answer"] == '{"a":1}'
+
+
 def test_other_data_under_the_keys_of_a_message_is_decoded(tmp_path):
-    rows = [{"payment": {"from": "Oslo", "value": {"NOK": 3}}, "log": {"function_call": {"error": None}}}]
-    text = Value("string")
-    features = Features(payment={"from": text, "value": Json()}, log={"function_call": {"error": text}})
+    rows = [
+        {"payment": {"from": "Oslo", "to": "Bergen", "value": {"NOK": 3}}, "log": {"function_call": {"error": None}}}
+    ]
+    features = Features(payment={"from": TEXT, "to": TEXT, "value": Json()}, log={"function_call": {"error": TEXT}})
     datasets.Dataset.from_list(rows, features).to_parquet(tmp_path / "rows.parquet")
     assert list(RecordFile(str(tmp_path / "rows.parquet"))) == rows

@@ -5,53 +5,80 @@ from typing import Any
 
 import pyarrow as pa
 
-from nemo_aligner.data.nlp.chats import role_of
+from nemo_aligner.chat.reasoning import REASONING_PARTS
+from nemo_aligner.data.nlp.chats import CALL_ROLES, role_of
+
+_TEXT_KEYS = {"content", "value", "text"}
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_OTHER_PARTS = (*REASONING_PARTS, "tool_call", "image", "image_url")
 
 
 def needs_decoding(kind: pa.DataType) -> bool:
-    """Return whether a type is JSON text, or a chat message with OpenAI's legacy `function_call`."""
-    is_message = isinstance(kind, pa.StructType) and {"role", "function_call"} <= set(kind.names)
-    return is_message or isinstance(kind, pa.JsonType)
+    """Return whether a type is JSON text, or has OpenAI's legacy `function_call`."""
+    return isinstance(kind, pa.JsonType) or (isinstance(kind, pa.StructType) and "function_call" in kind.names)
 
 
-def decoded(value: Any, kind: pa.DataType, drops_nulls: bool = False) -> object:
+def decoded(value: Any, kind: pa.DataType, message_key: str | None = None) -> object:
     """Return a value with its JSON texts decoded. `datasets` stores objects with irregular keys so, at any depth.
 
-    A message's `function_call` loses the keys that the table has filled with null. Nulls within JSON text stay.
+    In a chat message, the content and the arguments of calls stay JSON text, which a chat accepts and does not alter.
+    A message's `function_call` loses the keys that the table has filled with null.
+
+    Args:
+        message_key: the key of the chat message under which the value lies, if it lies in one.
     """
     if value is None:
         return None
     if isinstance(kind, pa.JsonType):
         return json.loads(value)
     if isinstance(value, dict):
-        return _decoded_struct(value, kind, drops_nulls)
+        return _decoded_struct(value, kind, message_key)
     if isinstance(value, tuple):  # an entry of a map
         return [decoded(each, field.type) for each, field in zip(value, kind, strict=True)]
-    return [decoded(each, kind.field(0).type, drops_nulls) for each in value] if isinstance(value, list) else value
+    return [decoded(each, kind.field(0).type, message_key) for each in value] if isinstance(value, list) else value
 
 
-def _decoded_struct(stored: dict[str, Any], kind: pa.StructType, drops_nulls: bool) -> dict[str, object]:
-    found = {}
+def _decoded_struct(stored: dict[str, Any], kind: pa.StructType, message_key: str | None) -> dict[str, object]:
+    text_keys = _text_keys_of_message(stored) if message_key is None else set()
+    is_call = message_key in ("tool_calls", "function_call")
+    has_columns = isinstance(stored.get("role", stored.get("from")), list)  # a whole chat, with a list for each key
+    found: dict[str, object] = {}
     for field in kind:
         name, value = field.name, stored[field.name]
-        if value is None and drops_nulls:
-            continue
-        is_call = name == "function_call" and "role" in stored
-        found[name] = decoded(value, field.type, drops_nulls or is_call)
-        if isinstance(field.type, pa.JsonType) and _is_message_text(stored, name) and _is_data(found[name]):
-            found[name] = value  # the model reads or writes this JSON as text
+        is_text = name in text_keys or (is_call and name == "arguments")
+        if value is None:
+            if message_key != "function_call" or name == "arguments":
+                found[name] = None
+        elif is_text and isinstance(field.type, pa.JsonType):
+            found[name] = _as_text(value)
+        elif is_text and has_columns and isinstance(getattr(field.type, "value_type", None), pa.JsonType):
+            found[name] = [each and _as_text(each) for each in value]
+        else:
+            found[name] = decoded(value, field.type, name if text_keys else message_key)
     return found
 
 
-def _is_message_text(struct: dict[str, Any], name: str) -> bool:
-    """Return whether a field is the text of a chat message. A tool's result is not, because it may be any value."""
-    if name == "value":
-        return role_of(str(struct.get("from"))) not in (None, "tool")
-    return name == "content" and "role" in struct and role_of(str(struct["role"])) != "tool"
+def _text_keys_of_message(struct: dict[str, Any]) -> set[str]:
+    """Return the keys under which a chat message may have its text; none if the object is no message."""
+    if "role" in struct:
+        return _TEXT_KEYS
+    if "from" in struct:
+        sender = struct["from"]
+        has_known_sender = isinstance(sender, list) or sender in CALL_ROLES or role_of(str(sender))
+        return _TEXT_KEYS if has_known_sender or len(struct) == 2 else set()
+    is_pair = struct.keys() & {"human", "user"} and set(map(role_of, struct)) == {"user", "assistant"}
+    return set(struct) if is_pair else set()
 
 
-def _is_data(content: object) -> bool:
-    """Return whether a message's content is neither absent, nor text, nor a list of parts."""
-    if isinstance(content, list):
-        return not all(isinstance(part, dict) and part.keys() & {"type", "text"} for part in content)
-    return content is not None and not isinstance(content, str)
+def _as_text(json_text: str) -> object:
+    """Return the string, the null or the list of message parts that JSON text spells; for other data, that text."""
+    value = json.loads(json_text)
+    has_parts = isinstance(value, list) and any(map(_is_part, value))
+    return value if value is None or isinstance(value, str) or has_parts else json_text
+
+
+def _is_part(value: object) -> bool:
+    if not isinstance(value, dict):
+        return False
+    has_text = "text" in value or "value" in value
+    return value.get("type") in _OTHER_PARTS or (value.get("type") in _TEXT_PARTS and has_text)
