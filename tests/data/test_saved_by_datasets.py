@@ -10,6 +10,7 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
+from nemo_aligner.errors import ConfigError
 from tests.support.files import write
 
 CALLS = [{"name": "weather", "arguments": {"city": "007"}}, {"name": "time", "arguments": {"zone": [1, 2]}}]
@@ -118,7 +119,10 @@ def test_a_null_argument_that_no_table_filled_in_is_kept(storage, tmp_path):
         ([{"city": "Oslo"}], '[{"city":"Oslo"}]'),
         ([{"text": "Oslo", "label": "LOC"}], '[{"text":"Oslo","label":"LOC"}]'),
         ([{"type": "LOC", "text": "Oslo"}], '[{"type":"LOC","text":"Oslo"}]'),
+        ([{"type": "text", "text": "Oslo", "box": 1}], '[{"type":"text","text":"Oslo","box":1}]'),
+        ([{"value": 1}], '[{"value":1}]'),
         ([], "[]"),
+        ([{"text": "Well?"}], "Well?"),
         (7, "7"),
         ("Well?", "Well?"),
         ([{"type": "text", "text": "Well?"}], "Well?"),
@@ -165,6 +169,19 @@ def test_calls_and_results_keep_the_nulls_within_json_text(messages, message_typ
 def test_data_is_json_text_in_the_other_layouts_of_a_chat(chat, chat_type, tmp_path):
     datasets.Dataset.from_list([{"messages": chat}], Features(messages=chat_type)).to_parquet(tmp_path / "rows.parquet")
     assert next(iter(PromptFile(str(tmp_path / "rows.parquet"), RecordForm())))["answer"] == '{"a":1}'
+
+
+def test_parts_that_cannot_be_used_are_refused(tmp_path):
+    messages = [{"role": "user", "content": [{"type": "tool_result", "content": "3"}]}]
+    with pytest.raises(ConfigError, match=r"parts of type \['tool_result'\]"):
+        messages_of(stored(messages, {"role": TEXT, "content": Json()}, tmp_path / "rows.parquet"))
+
+
+def test_a_schema_with_the_keys_of_a_message_is_decoded(tmp_path):
+    rows = [{"properties": {"role": {"type": "string"}, "content": {"type": "string"}}}]
+    features = Features(properties={"role": {"type": TEXT}, "content": Json()})
+    datasets.Dataset.from_list(rows, features).to_parquet(tmp_path / "rows.parquet")
+    assert list(RecordFile(str(tmp_path / "rows.parquet"))) == rows
 
 
 def test_other_data_under_the_keys_of_a_message_is_decoded(tmp_path):

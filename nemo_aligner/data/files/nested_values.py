@@ -9,8 +9,9 @@ from nemo_aligner.chat.reasoning import REASONING_PARTS
 from nemo_aligner.data.nlp.chats import CALL_ROLES, role_of
 
 _TEXT_KEYS = {"content", "value", "text"}
-_TEXT_PARTS = ("text", "input_text", "output_text")
-_OTHER_PARTS = (*REASONING_PARTS, "tool_call", "image", "image_url")
+_TEXT_PARTS = ("text", "input_text", "output_text", None)
+_OTHER_PARTS = (*REASONING_PARTS, "tool_call", "tool_use", "tool_result", "refusal", "image", "image_url")
+_DETAILS_OF_TEXT_PARTS = {"type", "annotations", "cache_control", "citations", "logprobs"}
 
 
 def needs_decoding(kind: pa.DataType) -> bool:
@@ -60,11 +61,10 @@ def _decoded_struct(stored: dict[str, Any], kind: pa.StructType, message_key: st
 
 def _text_keys_of_message(struct: dict[str, Any]) -> set[str]:
     """Return the keys under which a chat message may have its text; none if the object is no message."""
-    if "role" in struct:
+    if isinstance(struct.get("role"), (str, list)):
         return _TEXT_KEYS
-    if "from" in struct:
-        sender = struct["from"]
-        has_known_sender = isinstance(sender, list) or sender in CALL_ROLES or role_of(str(sender))
+    if isinstance(sender := struct.get("from"), (str, list)):
+        has_known_sender = isinstance(sender, list) or sender in CALL_ROLES or role_of(sender)
         return _TEXT_KEYS if has_known_sender or len(struct) == 2 else set()
     is_pair = struct.keys() & {"human", "user"} and set(map(role_of, struct)) == {"user", "assistant"}
     return set(struct) if is_pair else set()
@@ -78,7 +78,10 @@ def _as_text(json_text: str) -> object:
 
 
 def _is_part(value: object) -> bool:
+    """Return whether a value is a part of a message. A text beside other data, such as its label, is not."""
     if not isinstance(value, dict):
         return False
-    has_text = "text" in value or "value" in value
-    return value.get("type") in _OTHER_PARTS or (value.get("type") in _TEXT_PARTS and has_text)
+    if value.get("type") not in _TEXT_PARTS:
+        return value["type"] in _OTHER_PARTS
+    keys = {key for key, inner in value.items() if inner is not None} - _DETAILS_OF_TEXT_PARTS
+    return keys == {"text"} or (keys == {"value"} and "type" in value)
