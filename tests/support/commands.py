@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from nemo_aligner.commands.main import app
 from tests.support.files import write
-from tests.support.launch import REPOSITORY, ForkedScript
+from tests.support.launch import GROUP, REPOSITORY, ForkedScript
 
 DATA = ["--prompts", "prompts.jsonl", "--reward", "mine.py:length"]
 REWARDS = """
@@ -32,8 +32,10 @@ def length(responses):
 def start_command(*arguments) -> ForkedScript:
     """Start a command in the working directory, and return its process without waiting."""
     command = [sys.executable, Path(sys.executable).with_name("megatron-rs"), *arguments]
+    # With the rank of an earlier test, the command would wait for a launcher to start its other processes.
+    inherited = {name: value for name, value in os.environ.items() if name not in GROUP}
     # The fork has imported NeMo, and so does not set the first variable again; this process may not have imported it.
-    variables = {"NVIDIA_PYTORCH_VERSION": "", **os.environ, "PYTHONPATH": str(REPOSITORY)}
+    variables = {"NVIDIA_PYTORCH_VERSION": "", **inherited, "PYTHONPATH": str(REPOSITORY)}
     return ForkedScript(command, Path.cwd(), variables)
 
 
