@@ -5,6 +5,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from tests.support.cluster import wait_until
 from tests.support.launch import run_ranks
 
 
@@ -13,8 +14,11 @@ def num_polling_threads() -> int:
 
 
 def use_groups(rank):
+    # A thread names itself only when it first runs, which takes a while on a busy machine.
+    wait_until(num_polling_threads)
     before, size = num_polling_threads(), dist.get_world_size()
     first, second = ([dist.new_group([each]) for each in range(size)][rank] for _ in range(2))
+    dist.barrier()
     num_added = num_polling_threads() - before
     dist.destroy_process_group(first)
     own, total = torch.tensor([rank + 1]), torch.tensor([rank + 1])
