@@ -37,7 +37,7 @@ RESUMED_IN_CI = [
     "5470783 in_the_middle", "a7aec6e several_rewards", "6c3a2ab validation_pending", "09b351f adapters",
     "8518ac0 in_the_middle", "0a56f50 several_rewards", "7082314 validation_pending", "4cc7dc1e in_the_middle",
     "14232874 several_rewards", "9e0795a7 validation_pending", "56d7baa0 in_the_middle",
-    f"{NEWEST_RELEASE} adapters",
+    "1432add2 several_rewards", f"{NEWEST_RELEASE} adapters",
 ]  # fmt: skip
 
 

@@ -5,7 +5,7 @@ If a test has both markers, `exhaustive` counts. These functions mark some cases
 
 import pytest
 
-NEWEST_RELEASE = "1432add2"  # its folder in tests/released
+NEWEST_RELEASE = "cfcd41ef"  # its folder in tests/released
 
 
 def slow(cases):
