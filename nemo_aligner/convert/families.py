@@ -15,7 +15,7 @@ from transformers.models.auto.modeling_auto import (
     MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES,
 )
 
-from nemo_aligner.convert import gemma_4, lfm
+from nemo_aligner.convert import gemma_4, granite, lfm
 
 # Key of config.json -> key of a model's config here, in every family but GPT-2.
 KEYS = {
@@ -287,6 +287,7 @@ QWEN_3_5 = Family(
     neutral={"attn_output_gate": (True,), "output_gate_type": ("swish", "silu")},
 )  # fmt: skip
 
+UNLIMITED_TIME_STEP = {"time_step_limit": ([0, math.inf], (0, math.inf), [0, {"__float__": "Infinity"}])}  # of Mamba-2
 # Older versions of transformers call the first two "mamba" and "attention".
 NEMOTRON_H_MIXERS = {
     "linear_attention": "recurrent", "full_attention": "attention", "mlp": "mlp", "moe": "moe", "mamba": "recurrent",
@@ -392,6 +393,19 @@ LFM_2 = Family(
     ignored=lfm.IGNORED,
     neutral={"block_use_swiglu": (True,), "use_pos_enc": (True,)},
 )
+GRANITE_MOE = Family(
+    "granitemoe",
+    "Granite 3 with experts: 1B-A400M and 3B-A800M",
+    options=("attention_bias",),
+    keys=granite.MULTIPLIERS,
+    kept=("logits_scaling", "num_local_experts", "num_experts_per_tok", *HF_TRAINING_OF_EXPERTS),
+    more=granite.settings_of_3,
+    tensors=granite.EXPERT_TENSORS,
+    has_fused_experts=True,
+    not_in_peft=("experts",),
+    renamed=granite.RENAMED,
+    problem=granite.problem_of_experts,
+)
 
 FAMILIES = {
     family.model_type: family
@@ -481,13 +495,9 @@ FAMILIES = {
             "granite",
             "Granite 3",
             options=("attention_bias", "mlp_bias"),
-            keys={
-                "embedding_multiplier": "embedding_scale",
-                "attention_multiplier": "attention_scale",
-                "residual_multiplier": "residual_scale",
-            },
+            keys=granite.MULTIPLIERS,
             kept=("logits_scaling",),
-            more=lambda hf: {"logit_scale": 1 / hf["logits_scaling"]},
+            more=granite.settings_of_3,
         ),
         Family(
             "smollm3",
@@ -583,7 +593,7 @@ FAMILIES = {
             tensors=NEMOTRON_H_TENSORS,
             layer_types=tuple(NEMOTRON_H_MIXERS),
             ignored=NEMOTRON_H_IGNORED,
-            neutral={"time_step_limit": ([0, math.inf], (0, math.inf), [0, {"__float__": "Infinity"}])},
+            neutral=UNLIMITED_TIME_STEP,
         ),
         Family(
             "gpt_oss",
@@ -632,6 +642,21 @@ FAMILIES = {
             layer_types=("full_attention", "sliding_attention", "conv"),
             ignored=(),
             renamed={".self_attn.g_proj.": ".self_attn.gate_proj."},
+        ),
+        GRANITE_MOE,
+        replace(
+            GRANITE_MOE,
+            model_type="granitemoehybrid",
+            models="Granite 4.0: dense, with Mamba layers (H), and with experts (H Tiny, H Small)",
+            kept=(*GRANITE_MOE.kept, *granite.KEPT_OF_4),
+            activations={"silu": ACTIVATIONS["silu"]},  # the convolution has it, too
+            common_keys=without(KEYS, "intermediate_size"),
+            more=granite.settings_of_4,
+            tensors=granite.TENSORS_OF_4,
+            layer_types=("full_attention", "linear_attention"),
+            ignored=("init_method",),
+            neutral={**UNLIMITED_TIME_STEP, "normalization_function": ("rmsnorm",)},
+            problem=granite.problem_of_4,
         ),
     )
 }

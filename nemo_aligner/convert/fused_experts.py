@@ -14,7 +14,8 @@ from nemo_aligner.convert.name_map import hf_names
 from nemo_aligner.hf_weights.files import Index
 
 _FUSED = re.compile(
-    r"(\w+\.)?layers\.(\d+)\.(?:(?:mlp|mixer)\.|(?=experts))(gate\.weight|experts\.(?:gate_up_proj|up_proj|down_proj)(?:_bias)?)"
+    r"(\w+\.)?layers\.(\d+)\.(?:(?:mlp|mixer|block_sparse_moe)\.|(?=experts))"
+    r"(gate\.weight|experts\.(?:gate_up_proj|up_proj|down_proj)(?:_bias)?)"
 )
 
 
@@ -30,7 +31,7 @@ def unfused(name: str, shape: tuple[int, ...], family: Family, num_layers: int =
         for number, columns in enumerate(map(slice, ends, ends[1:])):
             yield f"{name.removesuffix('weight')}{number}.weight", (slice(None), columns)
         return
-    match = _FUSED.fullmatch(name)
+    match = _FUSED.fullmatch(name_in_class(name, family))
     if match is None:
         yield name, ()
         return

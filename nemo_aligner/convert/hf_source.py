@@ -38,7 +38,7 @@ _OF_QUANTIZED = re.compile(r"(^|[._])(qweight|qzeros|g_idx|scales?|scale_inv|SCB
 _OF_ROUTER = re.compile(r"\.router\.(per_expert_)?scale$")  # parameters of Gemma 4
 # Hybrid models in bf16 have these in float32. Training in bf16 rounds them anyway, except for the router's bias, which
 # is float32 in every archive; they should not double an archive's size.
-_SMALL_FLOAT32 = re.compile(r"\.(A_log|dt_bias|linear_attn\.norm\.weight|mixer\.D|mixer\.gate\.\w+)$")
+_SMALL_FLOAT32 = re.compile(r"\.(A_log|dt_bias|linear_attn\.norm\.weight|(mixer|mamba)\.D|mixer\.gate\.\w+)$")
 
 
 class HFFolder:

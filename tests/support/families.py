@@ -46,6 +46,12 @@ GEMMA_4 = {
     "initializer_range": 0.1,
 }  # fmt: skip
 LFM = {"initializer_range": 0.1, "norm_eps": 1e-4, "pad_token_id": 0}
+GRANITE = {"embedding_multiplier": 3.0, "attention_multiplier": 0.3, "residual_multiplier": 0.4, "logits_scaling": 2.0}
+GRANITE_4 = {
+    **family("granitemoehybrid"), **GRANITE, "num_local_experts": 0, "num_experts_per_tok": 0,
+    "shared_intermediate_size": 48, "mamba_n_heads": 8, "mamba_d_state": 16, "mamba_chunk_size": 16,
+}  # fmt: skip
+GRANITE_EXPERTS = {"num_local_experts": 8, "num_experts_per_tok": 3, "intermediate_size": 40}
 MODELS = {
     "llama_3": {**LLAMA, "tie_word_embeddings": False, "rope_theta": 500000.0},
     "llama_3.1": {**LLAMA, "rope_theta": 500000.0, "rope_scaling": LLAMA_3_SCALING},
@@ -97,13 +103,22 @@ MODELS = {
         },
     },
     "olmo2": {**family("olmo2"), "attention_bias": True, "pad_token_id": 0},
-    "granite": {
-        **family("granite"),
-        "embedding_multiplier": 3.0,
-        "attention_multiplier": 0.3,
-        "residual_multiplier": 0.4,
-        "logits_scaling": 2.0,
-        "mlp_bias": True,
+    "granite": {**family("granite"), **GRANITE, "mlp_bias": True},
+    "granite_moe": {**family("granitemoe"), **GRANITE, **GRANITE_EXPERTS},
+    "granite4": {**GRANITE_4, "layer_types": ["attention", "attention"], "position_embedding_type": "rope"},
+    "granite4_mamba": {
+        **GRANITE_4,
+        "layer_types": ["attention", "mamba"],
+        "position_embedding_type": "rope",
+        "attention_bias": True,
+        "mamba_conv_bias": False,
+    },
+    "granite4_moe": {
+        **GRANITE_4,
+        **GRANITE_EXPERTS,
+        "layer_types": ["mamba", "attention"],
+        "position_embedding_type": "nope",
+        "mamba_n_groups": 2,
     },
     "olmo3": {
         **family("olmo3"),
