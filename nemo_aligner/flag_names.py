@@ -4,16 +4,29 @@ import contextlib
 from collections.abc import Iterator, Mapping
 
 _flag_of: dict[str, str] = {}
+_takes_keys = True
 
 
 @contextlib.contextmanager
-def naming_flags(flag_of: Mapping[str, str]) -> Iterator[None]:
-    """Make messages name the config keys in `flag_of` by their flags, within the context and in all threads."""
+def naming_flags(flag_of: Mapping[str, str], takes_keys: bool = True) -> Iterator[None]:
+    """Make messages name the config keys in `flag_of` by their flags, within the context and in all threads.
+
+    Args:
+        takes_keys: whether the command also accepts other settings, as key=value; see `can_set`.
+    """
+    global _takes_keys
     _flag_of.update(flag_of)
+    _takes_keys = takes_keys
     try:
         yield
     finally:
         _flag_of.clear()
+        _takes_keys = True
+
+
+def can_set(key: str) -> bool:
+    """Return whether the running command accepts a setting, so that a message may advise changing it."""
+    return _takes_keys or key in _flag_of
 
 
 def named(key: str) -> str:

@@ -239,7 +239,7 @@ def generate(
     with _starting():
         from nemo_aligner.commands import generation
 
-    with naming_flags(_flags_by_key("generate")):
+    with naming_flags(_flags_by_key("generate"), takes_keys=False):
         (generation.select if is_file else generation.generate)(model, settings, output)
 
 
@@ -280,7 +280,7 @@ def evaluate(
     with _starting():
         from nemo_aligner.commands import evaluation
 
-    with naming_flags(_flags_by_key("evaluate")):
+    with naming_flags(_flags_by_key("evaluate"), takes_keys=False):
         evaluation.evaluate(models, settings, output, threshold)
 
 

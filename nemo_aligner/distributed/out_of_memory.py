@@ -11,15 +11,17 @@ import torch
 
 from nemo_aligner.distributed.agreement import world_size
 from nemo_aligner.errors import CommandFailed, RewardError
+from nemo_aligner.flag_names import can_set
 from nemo_aligner.log import log, warn_from_any_rank
 
 T = TypeVar("T")
 
 # CUDA's runtime, Triton, NCCL, cuBLAS and cuDNN allocate outside torch's allocator, and raise plain RuntimeErrors.
 _MESSAGES = re.compile(r"out of memory|_STATUS_ALLOC_FAILED|can't allocate memory")
+MAX_ROWS = "model.rs.generation.max_rows_in_flight"
 _SHORTER = "shorter sequences (--max-length, and model.data.seq_length, which leaves out long prompts)"
 _ADVICE = {
-    "sampling": f"set a lower model.rs.generation.max_rows_in_flight, a higher --tensor-parallel, or {_SHORTER}",
+    "sampling": f"set a lower {MAX_ROWS}, a higher --tensor-parallel, or {_SHORTER}",
     "training": f"set {_SHORTER}; unless a single sequence was too large, a lower "
     "model.rs.training.max_tokens_per_pack or model.micro_batch_size also helps; with a higher "
     "model.rs.memory.reserved_gib, `megatron-rs train` plans for less memory, in sampling too",
@@ -27,6 +29,7 @@ _ADVICE = {
     "model.megatron_amp_O2=True and model.optim.name=mcore_distributed_optim (changing these takes a new run); or "
     "start a new run with --lora",
 }
+_ADVICE_IN_FLAGS = "set a lower --max-length or a higher --tensor-parallel, or shorten the longest prompts and episodes"
 
 
 class OutOfMemory(CommandFailed, torch.OutOfMemoryError):
@@ -50,7 +53,7 @@ def message_for(activity: str) -> str:
 
     `activity` is "sampling", "training" or "the optimizer step".
     """
-    return f"out of memory in {activity}; {_ADVICE[activity]}"
+    return f"out of memory in {activity}; {_ADVICE[activity] if can_set(MAX_ROWS) else _ADVICE_IN_FLAGS}"
 
 
 @contextlib.contextmanager

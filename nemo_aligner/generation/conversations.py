@@ -14,6 +14,7 @@ from nemo_aligner.chat.shared_prompt import as_served
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.flag_names import can_set
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.environments import Environments, Opening, Outcome, opening_messages
@@ -281,9 +282,10 @@ class ConversationStream(RolloutStream):
             warn_once(f"episodes end early and are not trained on: {error}")
             return None
         if len(tokens) - replaces_end >= self._room(episode):
+            limits = " or ".join(filter(can_set, ("model.data.seq_length", "model.rs.environment.max_tokens")))
             warn_once(
-                "episodes end where the environment's response leaves no room for another turn: shorten its responses, "
-                "or raise model.data.seq_length or model.rs.environment.max_tokens"
+                "episodes end where the environment's response leaves no room for another turn: shorten its responses"
+                + (limits and f", or raise {limits}")
             )
             return None
         return tokens, replaces_end

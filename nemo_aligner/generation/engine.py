@@ -37,15 +37,17 @@ ticks as give each micro-batch a turn.
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Any
 
 import torch
 
-from nemo_aligner.distributed.out_of_memory import Backoff, is_out_of_memory
+from nemo_aligner.distributed.out_of_memory import MAX_ROWS, Backoff, is_out_of_memory
+from nemo_aligner.flag_names import can_set
 from nemo_aligner.generation.ends import EndStrings
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import USABLE_SHARE, num_ranks_of_replica
-from nemo_aligner.generation.micro_batch import Demand, MicroBatch
+from nemo_aligner.generation.micro_batch import Demand, MicroBatch, Turn
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.prefixes import MOST_PREFIXES, PrefixFinder
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, any_waiting, shared_prompts
@@ -53,10 +55,11 @@ from nemo_aligner.generation.speculation import Speculation
 from nemo_aligner.generation.stages import Pipeline
 from nemo_aligner.layers.per_layer_inputs import stream_width
 
-OUT_OF_MEMORY_WARNING = (
-    "sampling ran out of memory, and continues with fewer concurrent sequences; the responses stay the same. A lower "
-    "model.rs.generation.max_rows_in_flight avoids the failed attempts"
-)
+
+def out_of_memory_warning() -> str:
+    """Return the warning for the first time that sampling runs out of memory and is retried."""
+    warning = "sampling ran out of memory, and continues with fewer concurrent sequences; the responses stay the same"
+    return f"{warning}. A lower {MAX_ROWS} avoids the failed attempts" if can_set(MAX_ROWS) else warning
 
 
 class Engine:
@@ -81,7 +84,7 @@ class Engine:
         may_speculate: bool = True,
         backoff: Backoff | None = None,
     ):
-        self._backoff = backoff or Backoff(OUT_OF_MEMORY_WARNING)
+        self._backoff = backoff or Backoff(out_of_memory_warning())
         self._pipeline = Pipeline()
         num_stages, self._num_chunks = self._pipeline.num_stages, len(chunks)
         self._stream_width = stream_width(chunks[0].config)
@@ -105,7 +108,8 @@ class Engine:
         """Take up the sequences of all `prompts`; what was under way before is dropped.
 
         Args:
-            longest: tokens of the longest prompt, with its earlier turns; required if sequences are resumed or added.
+            longest: the most tokens that a prompt may have, with its earlier turns; required if sequences are resumed
+                or added. A KV cache that is not paged grows to that length only as such prompts arrive.
             num_later: how many sequences that are still to be added may run at a time.
 
         Raises:
@@ -120,10 +124,13 @@ class Engine:
         shared = [len(prompt.prefix.tokens) if prompt.prefix else 0 for prompt in prompts]
         own = [len(prompt.tokens) - length for prompt, length in zip(prompts, shared, strict=True)]
         num_prefixes = MOST_PREFIXES if self._is_open else len({prompt.prefix for prompt in prompts} - {None})
+        self._longest_seen = max((len(prompt.tokens) for prompt in prompts), default=1)
+        self._longest_allowed = longest or self._longest_seen
+        is_paged = self.micro_batches[0].pacing.page_size is not None
         self._demand = Demand(
             num_rows=-(-num_rows // num_stages),
             num_prompts=len(prompts) if longest is None else max(-(-num_rows // num_stages), len(prompts)),
-            longest_prompt=longest or max(len(prompt.tokens) for prompt in prompts),
+            longest_prompt=self._longest_allowed if is_paged else self._longest_seen,
             may_grow=longest is not None or any(prompt.may_grow for prompt in prompts),
             # a power of two, so that the cache, and with it the CUDA graphs, rarely change from one phase to the next
             num_prefixes=num_prefixes and 1 << (num_prefixes - 1).bit_length(),
@@ -137,6 +144,7 @@ class Engine:
         break_even = num_stages * self.micro_batches[0].break_even_batch(mean_length) if adaptive else 0
         self._speculation.begin(adaptive, break_even, self.micro_batches[0].pacing.cheap_batch)
         self._tick, self._last_tick = 0, -1
+        self._paused_turns = range(0)
         self._outputs: list[torch.Tensor] = []
         self._events: deque[tuple[int, Callable[[], object]]] = deque()
         self._num_idle = self._num_ended_idle = 0  # consecutive turns without anything to do: planned, and ended
@@ -162,12 +170,30 @@ class Engine:
             InvalidLogitsError: on all ranks, when the logits of a running sequence are NaN or infinite.
             torch.OutOfMemoryError: if the replica has several ranks, or a single sequence does not fit.
         """
-        finished = []
+        must_grow = min(self._longest_seen, self._longest_allowed) > self._demand.longest_prompt
+        finished = self._grow() if must_grow else []
         for _ in range(len(self.micro_batches) * self._num_chunks):
             if not self.is_done:
                 finished += self._run_tick()
         if self.is_done and self._error is not None:
             raise self._error
+        return finished
+
+    def _grow(self) -> list[Sequence]:
+        """Replace the KV caches by ones for twice the longest sequence so far, and return the sequences that ended.
+
+        The other sequences are prefilled again; doubling limits that to about twice the work of the final prefill.
+        """
+        # Allocation is collective over the stages, so the turns that are in the pipeline must end first, and no others
+        # may begin. Later stages come to some of the paused turns only after the allocation.
+        self._paused_turns = range(self._tick, self._tick + len(self.micro_batches) * self._num_chunks - 1)
+        finished = [sequence for _ in self._paused_turns for sequence in self._run_tick()]
+        for micro_batch in self.micro_batches:
+            micro_batch.preempt_all(self._waiting)
+        self.release()
+        longest = min(self._longest_allowed, 2 * self._longest_seen + self._decoding.max_length)
+        self._demand, self._num_ended_idle = replace(self._demand, longest_prompt=longest), 0
+        self._allocate()
         return finished
 
     def generate(
@@ -189,6 +215,7 @@ class Engine:
 
     def add(self, sequences: list[Sequence]) -> None:
         """Decode these, too; neighbours with the same prompt share its prefill."""
+        self._longest_seen = max([self._longest_seen, *(len(sequence.prompt) for sequence in sequences)])
         self._tell(lambda: self._waiting.extend(self._prefixes.assign(list(shared_prompts(sequences)))))
 
     def close(self) -> None:
@@ -213,6 +240,7 @@ class Engine:
             replaces_last: the response takes the place of the sequence's last token, which the KV cache does not hold.
         """
         prompt: Any = sequence.continuation
+        self._longest_seen = max(self._longest_seen, len(sequence.tokens) + len(response))
 
         def begin() -> None:
             prompt.tokens = [*sequence.tokens[: -1 if replaces_last else None], *response]
@@ -295,6 +323,9 @@ class Engine:
         return []
 
     def _plan(self, micro_batch: MicroBatch, turn: int) -> None:
+        if turn in self._paused_turns:
+            micro_batch.turn = Turn()
+            return
         while self._events and self._events[0][0] <= turn:
             self._events.popleft()[1]()
             for each in self.micro_batches:

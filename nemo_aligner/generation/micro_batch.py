@@ -256,8 +256,8 @@ class MicroBatch:
             log.warning(
                 f"rollouts: the KV cache has memory for {num_slots} of {num_wanted} concurrent sequences besides the "
                 f"prompts, so sampling takes up to about {-(-num_wanted // num_slots)} times as many decode steps; "
-                f"lower {named('model.rs.length_params.max_length')} (with tools, model.data.seq_length), or end other "
-                "programs that use the memory"
+                f"lower {named('model.rs.length_params.max_length')}, shorten the longest prompts or tool results, or "
+                "end other programs that use the memory"
             )
 
     def can_halve(self) -> bool:

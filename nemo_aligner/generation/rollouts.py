@@ -12,7 +12,7 @@ from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.flag_names import named
 from nemo_aligner.generation.conversations import ConversationStream
 from nemo_aligner.generation.ends import EndStrings, end_strings_of
-from nemo_aligner.generation.engine import OUT_OF_MEMORY_WARNING, Engine
+from nemo_aligner.generation.engine import Engine, out_of_memory_warning
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import min_over_ranks
@@ -39,7 +39,7 @@ class RolloutGenerator:
         self._model, self._settings = model, settings
         self._engine: Engine | None = None
         self._has_named_unused = False
-        self._backoff = Backoff(OUT_OF_MEMORY_WARNING, getattr(model, "free_spare_memory", lambda: None))
+        self._backoff = Backoff(out_of_memory_warning(), getattr(model, "free_spare_memory", lambda: None))
 
     def respond(
         self, prompts: list[Prompt], uniform_BL: torch.Tensor, check: Callable[[], object] | None = None

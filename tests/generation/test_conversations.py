@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from nemo_aligner.generation.environments import Opening, Outcome
+from nemo_aligner.generation.kv_cache import KVCache
+from nemo_aligner.generation.micro_batch import CAPACITY_STEP
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packing import pack_batch, rows_of
@@ -13,6 +15,7 @@ from nemo_aligner.rollout import RolloutBatch
 from nemo_aligner.workers.failure import Failure
 from tests.support import conversing
 from tests.support.conversing import END_IDS, NUM_TURNS, TOOL, Echo, check_log_probabilities, needs_of, prompts
+from tests.support.pacing import pace
 from tests.support.tiers import exhaustive
 from tests.support.tiny import END, load_actor
 
@@ -42,6 +45,39 @@ def converse(actor, monkeypatch):
 
 def test_log_probabilities_equal_those_of_one_pass_over_the_episode(converse, actor, tiny_hf):
     check_log_probabilities(converse, actor, tiny_hf)
+
+
+@pytest.fixture
+def capacities(monkeypatch):
+    """The tokens per sequence of each KV cache that is allocated."""
+    found, build = [], KVCache.__init__
+
+    def recorded(cache, **arguments):
+        build(cache, **arguments)
+        found.append(cache.capacity)
+
+    monkeypatch.setattr(KVCache, "__init__", recorded)
+    return found
+
+
+def test_the_kv_cache_follows_the_episodes_and_not_the_context(converse, capacities, monkeypatch):
+    monkeypatch.setattr(conversing, "SEQ_LENGTH", 131072)
+    longest = max(len(each.tokens) for each in converse(Echo(), needs_of(prompts())))
+    assert longest <= max(capacities) <= 2 * (longest + NUM_NEW_TOKENS) + CAPACITY_STEP
+
+
+def test_log_probabilities_stay_exact_when_long_tool_results_make_the_kv_cache_grow(
+    converse, actor, tiny_hf, capacities, monkeypatch
+):
+    monkeypatch.setattr(conversing, "SEQ_LENGTH", 131072)
+    check_log_probabilities(converse, actor, tiny_hf, Echo(patience=2, wordiness=20))
+    assert len(capacities) > 2 and capacities == sorted(set(capacities))
+
+
+def test_a_paged_kv_cache_is_allocated_once(converse, capacities, monkeypatch):
+    pace(monkeypatch)
+    converse(Echo(wordiness=5), needs_of(prompts()))
+    assert len(capacities) == 1 and capacities[0] >= conversing.SEQ_LENGTH
 
 
 def test_between_two_answers_stands_what_the_template_writes_there(converse, actor):

@@ -18,10 +18,11 @@ from megatron.core import parallel_state
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
 from nemo_aligner.generation import engine, kv_cache, micro_batch
 from nemo_aligner.generation.device_batch import DeviceBatch
+from nemo_aligner.generation.engine import Engine
 from nemo_aligner.generation.invalid_logits import INVALID_TOKEN
 from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
-from tests.support.conversing import Echo, converse, prompts
+from tests.support.conversing import Echo, converse, needs_of, prompts
 from tests.support.launch import end_layout, run_ranks
 from tests.support.pacing import LIKE_A_GPU
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
@@ -271,6 +272,15 @@ def episodes_of(actor) -> list[tuple]:
     return [(each.tokens.tolist(), each.turns, each.episode.environment) for each in episodes if each.number == 0]
 
 
+def growing_episodes_of(actor) -> list[list[int]]:
+    """The tokens of episodes whose tool results outgrow the KV cache while other turns are in the pipeline."""
+    actor.seed_sampling(1)
+    with mock.patch.object(Engine, "_grow", autospec=True, side_effect=Engine._grow) as grow:
+        episodes = converse(generating(actor), Echo(patience=1, wordiness=25), needs_of(prompts(), 2))
+    assert grow.call_count > 1  # the first call is for the prompts
+    return [each.tokens.tolist() for each in episodes]
+
+
 def run_layouts(rank: int, archive: str, world_size: int, layouts: dict[str, Layout]) -> dict[str, dict]:
     outcomes = {}
     for name, layout in layouts.items():
@@ -285,7 +295,7 @@ def run_layouts(rank: int, archive: str, world_size: int, layouts: dict[str, Lay
                 "rollouts": rollouts, "few": few, "exchanges": exchanges, "error": error_of(actor),
                 "rows in micro-batches": [rows_in_micro_batches(actor, *shape) for shape in ((8, 1), (2, 4), (1, 8))],
                 "episodes": episodes_of(actor), "slots in micro-batches": slots_in_micro_batches(actor),
-                "steps": steps_of(actor, is_asked=rank == 1),
+                "steps": steps_of(actor, is_asked=rank == 1), "growing episodes": growing_episodes_of(actor),
             }  # fmt: skip
             assert actor._rollout_generator._engine is not None
         end_layout()
@@ -301,6 +311,7 @@ def of_one(tiny_nemo):
         True: {"eleven rows": answers_of(resetting, "eleven rows")},
         "error": error_of(plain),
         "episodes": episodes_of(plain),
+        "growing episodes": growing_episodes_of(plain),
     }
 
 
@@ -346,6 +357,7 @@ def check(layout: Layout, outcomes: list[dict], of_one: dict) -> None:
         assert outcome["rollouts"] == rollouts == outcome["few"]
         assert outcome["error"] == of_one["error"]
         assert outcome["episodes"] == of_one["episodes"] and len(outcome["episodes"]) == 5
+        assert outcome["growing episodes"] == of_one["growing episodes"]
         slots, share = outcome["slots in micro-batches"]
         assert 1 < max(slots) <= min(slots) + 1 < 200 // layout.pp and 0.75 < share <= 0.85
         assert outcome["rows in micro-batches"] == [[8 // layout.pp] * layout.pp] * 3

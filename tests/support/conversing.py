@@ -35,12 +35,15 @@ class Talking(ToolChat):
 
 
 class Echo:
-    """Environments in this process, which answer after `patience` looks; the answers in `lost` never come."""
+    """Environments in this process, which answer after `patience` looks; the answers in `lost` never come.
+
+    With `wordiness`, each episode's tool results have that many more words than those of the episode before it.
+    """
 
     max_turns, max_tokens, num_at_once, keep_alive = NUM_TURNS, None, 1000, False
 
-    def __init__(self, patience=0, lost=()):
-        self._questions, self._patience, self._lost = deque(), patience, lost
+    def __init__(self, patience=0, lost=(), wordiness=0):
+        self._questions, self._patience, self._lost, self._wordiness = deque(), patience, lost, wordiness
         self.seeds, self.dropped, self.num_waiting = {}, [], []
 
     def begin(self, episode, record, seed):
@@ -48,7 +51,7 @@ class Echo:
         self._ask(episode, Opening(tools=[TOOL]))
 
     def call(self, episode, calls):
-        answer = [f"{call.arguments['length']} tokens" for call in calls]
+        answer = [f"{call.arguments['length']} tokens" + " one" * (episode * self._wordiness) for call in calls]
         self._ask(episode, Failure("lost", "ended its process") if episode in self._lost else Outcome(answer))
 
     def end(self, episode):
@@ -107,8 +110,8 @@ def converse(
         raise AssertionError("the episodes do not end")
 
 
-def check_log_probabilities(converse, actor, tiny_hf):
-    episodes = converse(Echo(), needs_of(prompts()))
+def check_log_probabilities(converse, actor, tiny_hf, environments=None):
+    episodes = converse(environments or Echo(), needs_of(prompts()))
     assert len(episodes) == 20 and max(len(each.turns) for each in episodes) == NUM_TURNS
     assert len({len(each.turns) for each in episodes}) > 2
     model = LlamaForCausalLM.from_pretrained(tiny_hf).eval()
