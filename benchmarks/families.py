@@ -59,6 +59,9 @@ def settings_of(model_type: str, sizes: dict) -> dict:
         sizes |= {"hidden_size_per_layer_input": 0}
     if model_type.startswith("gemma4"):
         sizes |= {"global_head_dim": 2 * sizes["head_dim"]}
+    if model_type == "granitemoehybrid":  # like H Tiny, with one layer of attention in ten
+        kinds = ["attention" if layer % 10 == 5 else "mamba" for layer in range(sizes["num_hidden_layers"])]
+        sizes |= {"layer_types": kinds, "mamba_n_heads": sizes["hidden_size"] // 32, "mamba_d_state": 128}
     if model_type == "lfm2":
         sizes |= {"full_attn_idxs": list(range(2, sizes["num_hidden_layers"], 3)), "block_auto_adjust_ff_dim": False}
     return FAMILIES[model_type].settings(flat_values(kind(**sizes)))

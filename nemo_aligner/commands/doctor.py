@@ -67,7 +67,7 @@ def report() -> Iterator[str]:
         yield _line("bf16", "not supported by this GPU: training uses float32, which needs more memory and time")
     slower = "on a GPU, plain PyTorch operations without CUDA graphs are used, which is much slower"
     yield _line("triton", "installed" if triton_problem() is None else f"{triton_problem()}: {slower}")
-    problem, slower = linear_attention_problem(), "on a GPU, Qwen3.5 and Nemotron-H are slower"
+    problem, slower = linear_attention_problem(), "on a GPU, Qwen3.5 and Mamba models are slower"
     yield _line("fla-core", "installed" if problem is None else f"{problem}: {slower}")
     for name, cost in OPTIONAL.items():
         yield _line("apex" if name == APEX else name, "installed" if has_package(name) else f"missing: {cost}")

@@ -53,7 +53,7 @@ QUICK = "llama_3", "qwen3_some_windows", "gemma2", "olmoe", "gpt2", "qwen3_5_moe
 # These differ from another case of their family only in an option.
 VARIANTS = (
     "llama_linear", "llama_mlp_bias", "mistral_nemo", "qwen2_window", "qwen3_yarn_bias", "phi4_mini", "gpt2_other",
-    "nemotron_h_latent", "gemma4_moe",
+    "nemotron_h_latent", "gemma4_moe", "granite4_mamba",
 )  # fmt: skip
 
 

@@ -79,6 +79,9 @@ RECENT = {
     "gemma4_small": {"num_hidden_layers": 8},
     "gemma4_moe": {"num_hidden_layers": 2},
     "lfm3": {"conv_bias": True},
+    "granite4": {"num_hidden_layers": 2, "tie_word_embeddings": False},
+    "granite4_mamba": {"num_hidden_layers": 2},
+    "granite4_moe": {"num_hidden_layers": 2},
 }
 CONFIGS = {
     "qwen3": {
@@ -136,6 +139,11 @@ OF_TWO = {
     "LFM3, TP=2": Layout("lfm3", tp=2),
     "LFM3, TP=2 SP": Layout("lfm3", tp=2, overrides=SP),
     "LFM3, PP=2 VPP=2": Layout("lfm3", pp=2, overrides=VPP),
+    "Granite 4.0, TP=2 SP": Layout("granite4", tp=2, overrides=SP),
+    "Granite 4.0 H, PP=2": Layout("granite4_mamba", pp=2, overrides=UNIFORM),
+    "Granite 4.0 H MoE, TP=2": Layout("granite4_moe", tp=2),
+    "Granite 4.0 H MoE, PP=2": Layout("granite4_moe", pp=2),
+    "Granite 4.0 H MoE, EP=2": Layout("granite4_moe", overrides=EP),
 }
 QUICK = "TP=2", "PP=2", "DP=2"
 SLOW = "Gemma 3, TP=2 SP", "OLMoE, EP=2"
@@ -422,7 +430,7 @@ def test_four_processes_equal_one(of_one, of_four, folder, name):
 def check(layout: Layout, outcomes: list[dict], of_one: dict, archive: Path) -> None:
     expected, expected_weights = of_one[layout.model]
     # the gradient of a decay rate is a sum of large terms that nearly cancel
-    cancellation = 10 if layout.model in ("qwen3_5_moe", "nemotron_h") else 1
+    cancellation = 10 if layout.model in ("qwen3_5_moe", "nemotron_h", "granite4_mamba", "granite4_moe") else 1
     limit = cancellation * ERROR
     expected_gradients = {name: torch.tensor(gradient) for name, gradient in expected["gradients"].items()}
     gradients = merged_gradients(outcomes, expected_gradients)

@@ -33,6 +33,7 @@ NEEDS_FLA = pytest.mark.skipif(dispatch.linear_attention_problem() is not None, 
         "gemma4_moe",
         "gemma4_unified",
         "lfm2",
+        "granite4_moe",
         pytest.param("lfm3", marks=pytest.mark.skipif(not HAS_LFM_3, reason="transformers does not know LFM3")),
     ],
 )

@@ -27,10 +27,10 @@ from tests.support.tiers import by_tier
 from tests.support.tiny import load_actor, prompt_batch, prompts_of
 
 NAMES = ["qwen3_5_moe", "nemotron_h", "gpt_oss", "gemma4_small", "lfm3", "qwen3_5", "nemotron_h_latent", "ministral3"]
-NAMES += ["gemma4_moe", "gemma4_unified", "lfm2"]
+NAMES += ["gemma4_moe", "gemma4_unified", "lfm2", "granite4_moe", "granite4_mamba", "granite4", "granite_moe"]
 
 
-@pytest.fixture(scope="module", params=by_tier(NAMES, quick=NAMES[:1], slow=NAMES[1:4]))
+@pytest.fixture(scope="module", params=by_tier(NAMES, quick=NAMES[:1], slow=[*NAMES[1:4], "granite4_moe"]))
 def converted(request, tmp_path_factory):
     folder, reference, actor = convert_tiny(request.param, tmp_path_factory.mktemp(request.param))
     actor._length_params["max_length"] = 12

@@ -30,6 +30,18 @@ def larger(global_groups):
     }  # fmt: skip
 
 
+def granite_4(hidden, ffn, shared, heads, groups, **more):
+    """Of the models with 40 layers, of which four have attention and the others Mamba."""
+    kinds = ["attention" if layer % 10 == 5 else "mamba" for layer in range(40)]
+    mamba = {
+        "layer_types": kinds,
+        "mamba_n_heads": hidden // 32,
+        "mamba_d_state": 128,
+        "shared_intermediate_size": shared,
+    }
+    return sizes("granitemoehybrid", 40, hidden, ffn, heads, groups, 100352, True, **mamba, **more)
+
+
 def experts(count, chosen, key="num_experts", **more):
     return {key: count, "num_experts_per_tok": chosen, **more}
 
@@ -108,4 +120,14 @@ PUBLISHED = {
     "gemma-4-31B": (30.70, gemma_4(60, 5376, 21504, 32, 16, 6, **larger(4))),
     "LFM2-350M": (0.3545, sizes("lfm2", 16, 1024, None, 16, 8, 65536, True, **LFM_2)),
     "LFM3-1.7B": (1.729, sizes("lfm3", 24, 2048, 7680, 16, 4, 128000, True, **LFM_3)),
+    "granite-3.1-1b-a400m": (1.335, sizes("granitemoe", 24, 1024, 512, 16, 8, 49155, True, **experts(32, 8, LOCAL))),
+    "granite-4.0-350m": (
+        0.352,
+        sizes(
+            "granitemoehybrid", 28, 1024, 2048, 16, 4, 100352, True, **experts(0, 0, LOCAL),
+            shared_intermediate_size=2048, layer_types=["attention"] * 28, position_embedding_type="rope",
+        ),
+    ),
+    "granite-4.0-h-micro": (3.19, granite_4(2048, 8192, 8192, 32, 8, **experts(0, 0, LOCAL))),
+    "granite-4.0-h-small": (32.2, granite_4(4096, 768, 1536, 32, 8, **experts(72, 10, LOCAL))),
 }  # fmt: skip
