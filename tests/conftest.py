@@ -120,13 +120,11 @@ def exact_matmuls():
     os.environ["NVIDIA_TF32_OVERRIDE"] = "0"  # Transformer Engine ignores torch's flags; cuBLAS reads this at first use
 
 
-@pytest.fixture(scope="session")
-def smollm2() -> str:
-    """The name of the quickstart's model, which is in the cache then: a hub may need to be asked again."""
+def _downloaded(name: str) -> str:
+    """The name of a model, which is in the cache then: a hub may need to be asked again."""
     from nemo_aligner.convert.hub import local_model
     from nemo_aligner.errors import ConfigError
 
-    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
     for seconds in (5, 20, 60):
         try:
             local_model(name)
@@ -135,6 +133,27 @@ def smollm2() -> str:
             time.sleep(seconds)
     local_model(name)
     return name
+
+
+@pytest.fixture(scope="session")
+def smollm2() -> str:
+    """The quickstart's model."""
+    return _downloaded("HuggingFaceTB/SmolLM2-135M-Instruct")
+
+
+@pytest.fixture(scope="session")
+def granite() -> str:
+    return _downloaded("ibm-granite/granite-4.0-350m")
+
+
+@pytest.fixture(scope="session")
+def granite_moe() -> str:
+    return _downloaded("ibm-granite/granite-3.1-1b-a400m-instruct")
+
+
+@pytest.fixture(scope="session")
+def olmo() -> str:
+    return _downloaded("allenai/OLMo-2-0425-1B-Instruct")
 
 
 @pytest.fixture(scope="session")
