@@ -69,13 +69,38 @@ class GivenRollouts:
     def _rendered(self, prompt: Prompt, given: dict) -> Rollout:
         completion = replace(Completion.from_fields(given), reasoning_field=None)  # that was of another model
         tokens, is_finished = given["response_tokens"], given["finished"]
-        if given.get("messages") or (given.get("reasoning_content") and "messages" in prompt.record):
+        has_reasoning_apart = given.get("reasoning_content") and "messages" in prompt.record
+        is_own = not has_reasoning_apart and self._has_same_prompt(prompt, given)
+        is_own = is_own and not given.get("messages") and self._stand_for(prompt, tokens, completion)
+        if not is_own and self._may_have_call_markup(prompt, given):
+            return self._with_converted_calls(prompt, completion)
+        if given.get("messages") or has_reasoning_apart:
             messages = completion.turns_to_learn()
             return self._targets.of_transcript(prompt, messages, is_finished, given.get("is_sampled", False))
-        if self._has_same_prompt(prompt, given) and self._stand_for(prompt, tokens, completion):
+        if is_own:
             return Rollout(prompt, torch.tensor(tokens, dtype=torch.int64), is_finished, is_empty=len(tokens) <= 1)
         answer = assistant_message(completion.answer.inline + completion.stop_string)
         return self._targets.of_answer(prompt, answer, is_finished)
+
+    def _may_have_call_markup(self, prompt: Prompt, given: dict) -> bool:
+        """Return whether a sampled response's text has a whole, malformed or truncated call of a tool in its prompt."""
+        if given.get("messages") or "messages" not in prompt.record or self._targets.legacy_targets:
+            return False
+        is_truncated = "prompt_checksum" in given and not given["finished"] and bool(prompt.record.get("tools"))
+        return bool(given.get("parsed_response")) or given.get("call_parsing") == "malformed" or is_truncated
+
+    def _with_converted_calls(self, prompt: Prompt, completion: Completion) -> Rollout:
+        """Return the rollout of another model's response, with its parsed tool calls in this model's format.
+
+        If the calls were not parsed, the text may have the other model's markup, so the rollout is not trainable.
+        """
+        if (parsed := completion.parsed_response) is None:
+            if completion.finish_reason == "stop" or prompt.is_open_ended:  # otherwise it is left out in any case
+                warn_once("another model's responses are left out if they may have a malformed or truncated tool call")
+            return Rollout(prompt, torch.tensor([self.tokenizer.eos_id]), is_end=True, is_empty=True)
+        fields = {**completion.answer.fields, "tool_calls": parsed["tool_calls"]}
+        answer = replace(completion.answer, content=parsed.get("content") or "", fields=fields)
+        return self._targets.of_transcript(prompt, replace(completion, answer=answer).turns_to_learn(), is_sampled=True)
 
     def _has_same_prompt(self, prompt: Prompt, given: dict) -> bool:
         """Sampled tokens continue only the text that they were sampled after, not that of another template."""

@@ -123,7 +123,7 @@ def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) 
         responses = file[row]["rollouts"]
         answers = (Message.parse({"role": "assistant", "content": each["response"]}) for each in responses)
         shapes.add(row, file[row], any(answer.has_reasoning for answer in answers))
-        if any(each.keys() & {"messages", "reasoning_content"} for each in responses):
+        if any(each.keys() & {"messages", "reasoning_content", "parsed_response"} for each in responses):
             transcripts.add(row)
     rows = sorted({*shapes.rows, *transcripts})
     for row in counting(rows, "checking the responses with the chat template", len(rows)):
