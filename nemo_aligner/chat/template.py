@@ -4,6 +4,7 @@ A template does not declare what it supports, so that is found by rendering mark
 refuse, such as tools, calls or tool results, is written into the text of ordinary messages instead.
 """
 
+import contextlib
 import functools
 import hashlib
 import json
@@ -13,6 +14,9 @@ from dataclasses import replace
 from functools import cached_property
 from itertools import groupby
 from typing import Any
+
+import jinja2
+import jinja2.meta
 
 from nemo_aligner.chat import harmony
 from nemo_aligner.chat.call_formats import FORMATS, GRANITE, HERMES, LFM, LFM_BEGIN, LFM_UNESCAPED, PHI, CallFormat
@@ -46,6 +50,7 @@ _TOOL = {
     "type": "function",
     "function": {"name": MARK, "description": "", "parameters": {"type": "object", "properties": {}}},
 }
+_GENERATION_TAG = re.compile(r"{%[-+]?\s*(end)?generation\s*[-+]?%}")  # transformers' extension of Jinja
 _INSTRUCTIONS = """You can call these functions:
 <tools>
 {tools}
@@ -228,6 +233,36 @@ class ChatTemplate:
     @cached_property
     def _header(self) -> str:
         return self.assistant_header(self.probe([QUESTION], add_generation_prompt=True))
+
+    @cached_property
+    def answer_marks(self) -> tuple[str, str] | None:
+        """The text before an assistant's answer and the token after it; None if the template lacks one of them."""
+        finished = self.probe([QUESTION, assistant_message(MARK)]).partition(QUESTION["content"])[2].partition(MARK)[0]
+        # A generation prompt and a finished turn can each go on with a reasoning block that the other lacks.
+        header = min(self._header, finished, key=len)
+        end = next((name for name, token in self.ends.items() if token == self.end_id), self.after_answer.strip())
+        is_common = self._header.startswith(header) and finished.startswith(header)
+        return (header, end) if is_common and header.strip() and end else None
+
+    def ends_with_answer(self, text: str) -> bool:
+        """Return whether a text is a chat in this template whose last turn is a finished answer."""
+        if self.answer_marks is None or self.answer_marks[0] not in text:
+            return False
+        header, end = self.answer_marks
+        *turns, last = text.split(header)
+        if not last and len(turns) > 1 and end in header:  # a generation prompt may follow an answer directly
+            return self.find_end(turns[-1]) is None and end not in turns[-1]
+        return last.rstrip().endswith((end, *self.ends))
+
+    @cached_property
+    def variables(self) -> frozenset[str]:
+        """The names that the template may take from its caller, such as `documents`."""
+        given = self._tokenizer.chat_template
+        environment, names = jinja2.Environment(extensions=["jinja2.ext.loopcontrols"]), set()
+        for source in given.values() if isinstance(given, dict) else [given]:
+            with contextlib.suppress(jinja2.TemplateError):  # rendering reports it
+                names |= jinja2.meta.find_undeclared_variables(environment.parse(_GENERATION_TAG.sub("", source)))
+        return frozenset(names)
 
     def reads(self, variable: str) -> bool:
         """Return whether the template mentions a variable, which `chat_template_kwargs` can then set."""

@@ -131,6 +131,7 @@ def _check_and_train(
         check_options_for_run,
         preparing_for_run,
     )
+    from nemo_aligner.resolver.answer_marks import choose_answer_marks
     from nemo_aligner.resolver.labels import choose_labels
     from nemo_aligner.resolver.train_request import run_folder, train_request
     from nemo_aligner.run.first_checks import check_files_and_rewards
@@ -157,6 +158,7 @@ def _check_and_train(
         check_options_for_run(model, run, request.options)
         data = request.data
         with waiting("checking the data and the reward"):
+            choose_answer_marks(request)
             choose_labels(request, user_code)
             check_files_and_rewards(request.draft, user_code, data.trained, data.validation, data.sft_epochs > 0)
         if folder is None:

@@ -66,6 +66,13 @@ class DataSettings(OpenSection):
         description="true: SFT learns the name of each row's label, not its number; null: true with the grader label, "
         "or if --labels gives names to numbers",
     )
+    answer_marks: list[str] | None = Field(
+        None,
+        min_length=2,
+        max_length=2,
+        description="what a chat template writes before an answer and after it, to split whole chats in raw text; "
+        "null: megatron-rs train takes them from the model's template if the data has such chats",
+    )
     system_prompt: str | None = Field(None, description="system message for chats that have none")
     chat_template_kwargs: dict[str, Any] | None = Field(
         None, description="variables of the chat template, such as {enable_thinking: false}; a row's own column wins"

@@ -42,6 +42,7 @@ from nemo_aligner.rewards.functions.parameters import OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.trial import try_function
 from nemo_aligner.rewards.names import is_judge
+from nemo_aligner.run.answer_marks import find_answer_marks
 from nemo_aligner.run.call_warnings import compares_calls, warn_of_few_calls
 from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.run.label_warnings import warn_of_labels
@@ -85,7 +86,10 @@ class Job(contextlib.ExitStack):
         self._may_drop_options, self._num_models = rules.of_release.drops_options, len(models)
         with waiting("reading the prompts"):
             settings = replace(settings, form=rules.reading(settings.form, settings.prompts, settings.rewards))
-        self.settings, self._local_models = settings, [model for model in models if not is_endpoint(model)]
+            self._local_models = [model for model in models if not is_endpoint(model)]
+            options = {model: settings.options_of(model) for model in self._local_models}
+            marks = find_answer_marks(options, settings.prompts, settings.form)
+            self.settings = settings = replace(settings, form=replace(settings.form, answer_marks=marks))
         has_endpoint, needed = any(map(is_endpoint, models)), "an endpoint as the model"
         check_needs(
             ("--extra-body", settings.sampling.extra_body is not None, needed, has_endpoint),

@@ -12,8 +12,10 @@ from string import Formatter
 import yaml
 
 from nemo_aligner.data.nlp.original_columns import AS_WRITTEN, ORIGINAL
+from nemo_aligner.log import warn_once
 
 MISSING = object()
+VARIABLE_PREFIX = "chat_template_kwargs."  # of a key of `model.data.columns` that is a variable of the chat template
 _MOST_NAMED = 30
 # LaTeX commands that begin like a line break, and whose other letters are no word
 LATEX_WITH_N = (
@@ -39,6 +41,9 @@ def value_of(record: dict, name: str, key: str):
         return value
     if "{" in name:
         return _filled_in(record, name, key)
+    if key.startswith(VARIABLE_PREFIX):  # in a mixed dataset, only some rows have documents
+        warn_once(f"rows that lack {name!r} get no template variable from it; if all do, correct {_entry(key)}")
+        return None
     raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct {_entry(key)}")
 
 
@@ -54,7 +59,8 @@ def mapping_advice(key: object, name: object) -> str:
         return f"{key} names no column; write one after a colon and a space, as in {{answer: label}}"
     if key == "chat_template_kwargs" and isinstance(name, Mapping):
         flag = f"--chat-template-kwargs '{json.dumps(name, default=str)}'"
-        return f"{key} must name a column; to give all rows the same values, pass {flag}"
+        of_column = f"to take one variable from a column, write {{{VARIABLE_PREFIX}VARIABLE: COLUMN}}"
+        return f"{key} must name a column; to give all rows the same values, pass {flag}; {of_column}"
     if isinstance(name, (Mapping, list)):
         template = "\\n\\n".join(f"{{{each}}}" for each in name) or "{question}"
         kind = "list" if isinstance(name, list) else "mapping"

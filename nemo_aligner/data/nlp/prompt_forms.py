@@ -39,6 +39,7 @@ _HEADER = rf"(?:{_CONTROL_TOKEN})(?:assistant|model)\b|[|\uff5c](?:[Aa]ssistant|
 _RENDERED = re.compile(rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*({_CONTROL_TOKEN}).*?(?:{_HEADER})", re.DOTALL)
 LAST_MESSAGE, END_OF_TEXT = "the last message", 'the end of "text"'
 _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
+AnswerMarks = tuple[str, str]  # what a chat template writes before an assistant's answer, and the token after it
 
 
 KNOWN = frozenset(
@@ -69,8 +70,10 @@ class Reading:
     last_messages: Sequence[dict] = ()
 
 
-def read_form(record: dict) -> Reading:
+def read_form(record: dict, marks: AnswerMarks | None = None) -> Reading:
     """Read a record of a published data set, or one that was written for this library.
+
+    A whole chat under `text` is split before its last answer, at `marks` or at those of a well-known template.
 
     Raises:
         ValueError: with the setting that is needed.
@@ -82,7 +85,7 @@ def read_form(record: dict) -> Reading:
     question = _column(known, _QUESTIONS)
     is_replaced = question and (known.get("text") == "" or _is_answered(known.get("text"), known, question))
     if "text" in known and not is_replaced:
-        return as_it_is(record)
+        return as_it_is(record, marks)
     if question is None or not isinstance(known.get(question), str):
         for damaged in filter(is_chat, map(known.get, CHATS)):
             as_chat(damaged)  # raises the more specific error
@@ -97,11 +100,11 @@ def opening_token(text: str) -> str | None:
     return found[1] if (found := _RENDERED.match(text)) else None
 
 
-def without_second_template(reading: Reading, record: dict) -> Reading:
+def without_second_template(reading: Reading, record: dict, marks: AnswerMarks | None = None) -> Reading:
     """A question that is a whole chat in some model's template, as the raw text that it is."""
     for column in () if isinstance(reading.prompt, str) else reading.columns:
         if isinstance(text := record.get(column), str) and opening_token(text):
-            return _without_end(replace(reading, prompt=text, columns=(column,)))
+            return _without_end(replace(reading, prompt=text, columns=(column,)), marks)
     return reading
 
 
@@ -131,14 +134,14 @@ def _with_nested_question(known: dict) -> dict:
     return known
 
 
-def as_it_is(record: dict) -> Reading:
+def as_it_is(record: dict, marks: AnswerMarks | None = None) -> Reading:
     if not isinstance(record["text"], str):
         raise ValueError(lack_of_prompt(record))
     answer, response = (
         _first({**record, "chosen": None}, _ANSWERS + RESPONSES + _SOLUTIONS),
         _first(record, RESPONSES)[0],
     )
-    return _without_end(Reading(record["text"], ("text",), *answer, response))
+    return _without_end(Reading(record["text"], ("text",), *answer, response), marks)
 
 
 def is_prompt(key: str, value) -> bool:
@@ -263,16 +266,31 @@ def without_end(text: str) -> str:
     return _TEXT_ENDS.sub("", stripped) if stripped.endswith(">") else stripped
 
 
-def _without_end(reading: Reading) -> Reading:
-    """A text that ends with the model's whole answer, as for training on both, up to that."""
-    begins = list(_TURN_OF_MODEL.finditer(reading.prompt))
+def split_at_marks(text: str, marks: AnswerMarks) -> tuple[str, str] | None:
+    """Return a rendered chat's prompt and its last answer; None unless the chat ends with a finished answer."""
+    before, header, last = text.rpartition(marks[0])
+    answer, end, rest = last.partition(marks[1])
+    is_last = not without_end(rest.replace(marks[1], ""))
+    return (before + header, answer) if header and end and is_last and answer.strip() else None
+
+
+def _split_at_known_marks(text: str) -> tuple[str, str] | None:
+    """Return the result of `split_at_marks` for the marks of well-known chat templates."""
+    begins = list(_TURN_OF_MODEL.finditer(text))
     if not begins:
-        return reading
-    prompt, last = reading.prompt[: begins[-1].end()], reading.prompt[begins[-1].end() :]
+        return None
+    prompt, last = text[: begins[-1].end()], text[begins[-1].end() :]
     answer = _TEXT_ENDS.sub("", last)
     is_whole, goes_on = _ENDS_A_TURN.search(last), _ENDS_A_TURN.search(answer)
-    if not is_whole or goes_on or not answer.strip():
+    return (prompt, answer) if is_whole and not goes_on and answer.strip() else None
+
+
+def _without_end(reading: Reading, marks: AnswerMarks | None) -> Reading:
+    """A text that ends with the model's whole answer, as for training on both, up to that."""
+    parts = (marks and split_at_marks(reading.prompt, marks)) or _split_at_known_marks(reading.prompt)
+    if not parts:
         return reading
+    prompt, answer = parts
     if reading.answer_column and reading.answer_column.lower() in _ANSWERS:
         return replace(reading, prompt=prompt, response=answer.strip())
     return Reading(prompt, reading.columns, answer.strip(), END_OF_TEXT, answer.strip())

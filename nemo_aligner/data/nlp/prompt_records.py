@@ -14,7 +14,7 @@ from nemo_aligner.chat.response_format import with_instruction
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
-from nemo_aligner.data.nlp.columns import MISSING, mapping_advice, parsed, value_of
+from nemo_aligner.data.nlp.columns import MISSING, VARIABLE_PREFIX, mapping_advice, parsed, value_of
 from nemo_aligner.data.nlp.every_turn import TurnFile
 from nemo_aligner.data.nlp.openai_rows import PREFERRED, has_item, remembering, with_preferred_completion
 from nemo_aligner.data.nlp.original_columns import ORIGINAL, TASK_INDEX, TURN, keeping_originals, originals_of
@@ -22,6 +22,7 @@ from nemo_aligner.data.nlp.own_rows import EXAMPLE_MARKS, LINE_KEYS, is_example,
 from nemo_aligner.data.nlp.prompt_forms import (
     CHATS,
     KNOWN,
+    AnswerMarks,
     Reading,
     as_it_is,
     has_prompt,
@@ -29,7 +30,8 @@ from nemo_aligner.data.nlp.prompt_forms import (
     read_form,
     without_second_template,
 )
-from nemo_aligner.data.nlp.template_kwargs import checked_defaults, with_defaults
+from nemo_aligner.data.nlp.template_columns import mapped_variables
+from nemo_aligner.data.nlp.template_kwargs import RESERVED, checked_defaults, with_defaults
 from nemo_aligner.data.nlp.tool_datasets import with_standard_prompt
 from nemo_aligner.data.settings import DataSettings, saved_labels, saved_schema
 from nemo_aligner.errors import ConfigError
@@ -61,6 +63,7 @@ class RecordForm:
         target_labels: the label set, if SFT learns its names.
         response_format: the JSON Schema that the system message asks for, as text; "" without one.
         labelled_column: the ClassLabel column of the references, if its rows without a label are left out.
+        answer_marks: of the model's chat template, at which a whole chat in raw text is split; see `read_form`.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -82,6 +85,7 @@ class RecordForm:
     labelled_column: str | None = field(default=None, repr=False)
     whole_lists: bool = field(default=False, repr=False)
     every_turn: bool = field(default=False, repr=False)
+    answer_marks: AnswerMarks | None = field(default=None, repr=False)
 
     def identity(self) -> dict[str, object]:
         """What saved responses depend on, by the fields' names, with the values that released versions stored.
@@ -90,7 +94,7 @@ class RecordForm:
         Fields that no flag of a job sets are left out.
         """
         of_0_6 = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
-        added = "chat_template_kwargs", "response_format", "labelled_column", "every_turn"
+        added = "chat_template_kwargs", "response_format", "labelled_column", "every_turn", "answer_marks"
         return of_0_6 | {name: getattr(self, name) or None for name in added}
 
     def open(self, path: str) -> RecordFile:
@@ -107,7 +111,7 @@ class RecordForm:
     def of(cls, data: DictConfig) -> "RecordForm":
         """That of `model.data`."""
         settings = DataSettings.view(data)
-        pairs = _column_pairs(settings.columns)
+        pairs, marks = _column_pairs(settings.columns), unprotected([*(settings.answer_marks or ())])
         for key, text in (("system_prompt", settings.system_prompt), *((f"columns.{k}", x) for k, x in pairs)):
             if found := _ESCAPED_BY_MISTAKE.search(str(text)):
                 warn_once(
@@ -132,6 +136,7 @@ class RecordForm:
             target_labels=saved_labels(data) if settings.sft_on_labels else None,
             response_format=saved_schema(data),
             labelled_column=unprotected(settings.labelled_column) or None,
+            answer_marks=(marks[0], marks[1]) if marks else None,
         )
 
     def mapped(self, row: dict) -> dict:
@@ -193,6 +198,11 @@ def _column_pairs(columns: object) -> tuple[tuple[str, str], ...]:
     for key, name in columns.items():
         if not (isinstance(key, str) and isinstance(name, str)):
             raise ConfigError(f"--columns (model.data.columns): {mapping_advice(key, name)}")
+        variable = key.removeprefix(VARIABLE_PREFIX)
+        if variable != key and (variable in RESERVED or not variable.isidentifier()):
+            raise ConfigError(
+                f"--columns (model.data.columns): {variable!r} cannot be a template variable; remove {key}"
+            )
     return tuple(columns.items())
 
 
@@ -273,12 +283,14 @@ def read(record: dict, form: RecordForm) -> tuple[dict, Reading]:
 
 def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     """As `read`, for the result of `RecordForm.mapped`."""
+    given, record = record, {key: value for key, value in record.items() if not key.startswith(VARIABLE_PREFIX)}
     try:
+        variables = mapped_variables(given)
         if form.allow_empty_prompts and not has_prompt(record):
             record = {**record, "messages": [{"role": "user", "content": ""}]}
         is_text = "text" in record and any(key == "text" for key, _ in form.columns)
-        reading = as_it_is(record) if is_text else read_form(record)
-        reading = reading if form.legacy_reading else without_second_template(reading, record)
+        reading = (as_it_is if is_text else read_form)(record, form.answer_marks)
+        reading = reading if form.legacy_reading else without_second_template(reading, record, form.answer_marks)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
     except RecursionError:
         raise ValueError("a chat nested too deeply to be read; flatten it") from None
@@ -296,7 +308,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     others |= {ORIGINAL: originals} if originals and form.keeps_originals else {}
     if isinstance(prompt, str):
         warn_of_unused_system_prompt(form.system_prompt, prompt)
-        warn_of_unused_kwargs(form.chat_template_kwargs)
+        warn_of_unused_kwargs(form.chat_template_kwargs or variables)
         if form.response_format:
             warn_once("the schema of the response format is not added to prompts that are raw text; ask for it there")
         return {"text": prompt, **others}, reading
@@ -313,7 +325,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         )
     if form.response_format:
         prompt = with_instruction(prompt, form.response_format)
-    if kwargs := with_defaults(tools.get("chat_template_kwargs"), form.chat_template_kwargs):
+    if kwargs := with_defaults(tools.get("chat_template_kwargs"), form.chat_template_kwargs) | variables:
         tools["chat_template_kwargs"] = kwargs
     return {"messages": prompt, **others, **tools}, reading
 

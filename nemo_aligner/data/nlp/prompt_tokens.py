@@ -14,6 +14,7 @@ from nemo_aligner.chat.tokens import decode, encode
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import opening_token
 from nemo_aligner.data.nlp.prompt_records import warn_of_unused_kwargs, warn_of_unused_system_prompt
+from nemo_aligner.data.nlp.template_columns import warn_of_unpassed_columns
 from nemo_aligner.device import current_device
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
@@ -44,7 +45,10 @@ def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dic
         *before, last = record["messages"]
         warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
         warn_of_unused_kwargs(record.get("chat_template_kwargs"))
+        _warn_of_answer_in(last["content"], tokenizer)
         return with_known_text(record, last["content"])
+    if "messages" not in record:
+        _warn_of_answer_in(record["text"], tokenizer)
     token = None if "messages" in record else opening_token(record["text"])
     if token and has_chat_template(tokenizer) and not template_of(tokenizer).writes(token):
         warn_once(
@@ -52,6 +56,15 @@ def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dic
             "are; give them as lists of messages to have this model's template"
         )
     return with_known_text(record, text_of_record(record, tokenizer))
+
+
+def _warn_of_answer_in(text: str, tokenizer: Any) -> None:
+    """Warn if a raw-text prompt is a whole chat in the model's template, which reading has not split."""
+    if has_chat_template(tokenizer) and template_of(tokenizer).ends_with_answer(text):
+        warn_once(
+            "some prompts end with a finished turn in the model's chat template, so the model reads any answer in them "
+            "as a part of its prompt; give these chats as lists of messages, or end them where the answer begins"
+        )
 
 
 def with_known_text(record: dict, text: str) -> dict:
@@ -98,7 +111,9 @@ def text_of_record(record: dict, tokenizer) -> str:
     template = template_of(tokenizer)
     template.warn_of_dropped_text(record["messages"])
     messages, variables = as_served(tokenizer, record["messages"], record.get("chat_template_kwargs"))
-    return template.render(messages, tools_of(record), variables)
+    text = template.render(messages, tools_of(record), variables)
+    warn_of_unpassed_columns(record, template, text)
+    return text
 
 
 def begin_token_before(text: str, tokenizer: Any) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from nemo_aligner.errors import ConfigError
 
 # `apply_chat_template` takes these for itself.
-_RESERVED = {
+RESERVED = {
     "add_generation_prompt", "chat_template", "continue_final_message", "conversation", "max_length", "messages",
     "padding", "return_assistant_tokens_mask", "return_dict", "return_tensors", "tokenize", "tokenizer_kwargs", "tools",
     "truncation",
@@ -27,7 +27,7 @@ def checked_defaults(value: object) -> str:
     for name in value:
         if not (isinstance(name, str) and name.isidentifier()):
             raise ConfigError(f"{_SETTING}: {name!r} is not a variable's name; write a space after a colon: {_EXAMPLE}")
-        if name in _RESERVED:
+        if name in RESERVED:
             raise ConfigError(f"{_SETTING}: {name} is an argument of apply_chat_template, not a variable; remove it")
         if isinstance(text := value[name], str) and text.lower() == "false":
             raise ConfigError(f"{_SETTING}: {name} is the text {text!r}, which a template takes for true; unquote it")

@@ -1,0 +1,59 @@
+"""Passes a row's columns to the chat template as variables, and warns of such columns that are not passed."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.data.nlp.chats import without_nulls
+from nemo_aligner.data.nlp.columns import VARIABLE_PREFIX, parsed
+from nemo_aligner.data.nlp.original_columns import user_columns
+from nemo_aligner.data.nlp.template_kwargs import RESERVED
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import warn_once
+
+_BOOLEANS = {"true": True, "false": False}  # as the cells of a table, which a template would both take for true
+
+
+def mapped_variables(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the template variables that `--columns` has taken from a row, by name; an empty cell sets none."""
+    given = {key.removeprefix(VARIABLE_PREFIX): fields[key] for key in fields if key.startswith(VARIABLE_PREFIX)}
+    return {name: _as_variable(value) for name, value in given.items() if _is_set(value)}
+
+
+def warn_of_unpassed_columns(record: Mapping[str, Any], template: Any, text: str) -> None:
+    """Warn of each column of a chat's record that would change its prompt `text` if it were a template variable.
+
+    Args:
+        template: the model's `ChatTemplate`.
+    """
+    columns, variables = user_columns(record), record.get("chat_template_kwargs") or {}
+    for name in sorted(template.variables & (columns.keys() - RESERVED - variables.keys())):
+        if not _is_set(columns[name]) or _is_within(value := _as_variable(columns[name]), text):
+            continue
+        chat, tools = record["messages"], tools_of(record)
+        try:
+            is_read = template.render(chat, tools, {**variables, name: value}) != template.render(
+                chat, tools, variables
+            )
+        except ConfigError:
+            is_read = True
+        if is_read:
+            warn_once(
+                f"the model's chat template has a variable {name}, but the column {name!r} does not reach it; to pass "
+                f"it, add this entry to --columns (model.data.columns): '{{{VARIABLE_PREFIX}{name}: {name}}}'"
+            )
+
+
+def _is_set(value: object) -> bool:
+    return value is not None and value == value and value != ""  # NaN is pandas' missing value
+
+
+def _as_variable(value: Any) -> Any:
+    """Return a cell's value without the changes that a table makes: JSON and booleans as text, and filled-in nulls."""
+    return _BOOLEANS.get(value.lower(), parsed(value)) if isinstance(value, str) else without_nulls(value)
+
+
+def _is_within(value: object, text: str) -> bool:
+    """Return whether a column holds only texts that the prompt has already, as when the question quotes them."""
+    texts = value if isinstance(value, list) else [value]
+    return all(isinstance(each, str) and len(each.split()) > 1 and each in text for each in texts)
