@@ -1,6 +1,5 @@
-"""Chooses where `megatron-rs train` splits whole chats that are given as raw text."""
+"""Chooses where `megatron-rs train` splits whole chats that are given as raw text. Imports neither torch nor NeMo."""
 
-from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Origin
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.literal_text import protected
@@ -21,6 +20,6 @@ def choose_answer_marks(request: TrainRequest) -> None:
         return
     if request.earlier is not None:
         if (earlier := value_at(request.earlier, _KEY)) is not None:
-            draft.overwrite(_KEY, earlier, Origin.RESUMED, AS_BEFORE)
+            draft.overwrite(_KEY, earlier, Origin.RESUMED, "as in the resumed run")
     elif marks := find_answer_marks({request.model: request.options}, paths, RecordForm.of(draft.values.model.data)):
         draft.overwrite(_KEY, protected(list(marks)), Origin.AUTOMATIC, "the data has whole chats in this template")

@@ -60,3 +60,8 @@ print(torch.allclose(bias_swiglu(x, bias), torch.nn.functional.silu(gate) * valu
 def test_the_process_of_a_function_imports_no_settings():
     code = "import sys, nemo_aligner.rewards.functions.worker; print({'omegaconf', 'pydantic'} & sys.modules.keys())"
     assert run_python(code) == ["set()"]
+
+
+def test_the_first_choices_of_a_run_import_no_torch():
+    modules = "nemo_aligner.resolver.answer_marks, nemo_aligner.resolver.labels"
+    assert run_python(f"import sys, {modules}; print('torch' in sys.modules)") == ["False"]
