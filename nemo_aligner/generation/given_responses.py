@@ -73,10 +73,9 @@ class GivenRollouts:
         is_own = not has_reasoning_apart and self._has_same_prompt(prompt, given)
         is_own = is_own and not given.get("messages") and self._stand_for(prompt, tokens, completion)
         if not is_own and self._may_have_call_markup(prompt, given):
-            return self._with_converted_calls(prompt, completion)
+            return self._of_turns(prompt, _with_parsed_calls(completion), is_sampled=True)
         if given.get("messages") or has_reasoning_apart:
-            messages = completion.turns_to_learn()
-            return self._targets.of_transcript(prompt, messages, is_finished, given.get("is_sampled", False))
+            return self._of_turns(prompt, completion, given.get("is_sampled", False))
         if is_own:
             return Rollout(prompt, torch.tensor(tokens, dtype=torch.int64), is_finished, is_empty=len(tokens) <= 1)
         answer = assistant_message(completion.answer.inline + completion.stop_string)
@@ -89,18 +88,16 @@ class GivenRollouts:
         is_truncated = "prompt_checksum" in given and not given["finished"] and bool(prompt.record.get("tools"))
         return bool(given.get("parsed_response")) or given.get("call_parsing") == "malformed" or is_truncated
 
-    def _with_converted_calls(self, prompt: Prompt, completion: Completion) -> Rollout:
-        """Return the rollout of another model's response, with its parsed tool calls in this model's format.
-
-        If the calls were not parsed, the text may have the other model's markup, so the rollout is not trainable.
-        """
-        if (parsed := completion.parsed_response) is None:
-            if completion.finish_reason == "stop" or prompt.is_open_ended:  # otherwise it is left out in any case
-                warn_once("another model's responses are left out if they may have a malformed or truncated tool call")
-            return Rollout(prompt, torch.tensor([self.tokenizer.eos_id]), is_end=True, is_empty=True)
-        fields = {**completion.answer.fields, "tool_calls": parsed["tool_calls"]}
-        answer = replace(completion.answer, content=parsed.get("content") or "", fields=fields)
-        return self._targets.of_transcript(prompt, replace(completion, answer=answer).turns_to_learn(), is_sampled=True)
+    def _of_turns(self, prompt: Prompt, completion: Completion, is_sampled: bool) -> Rollout:
+        """Render a response's messages in this model's format; one with a malformed tool call is not trainable."""
+        is_finished = completion.finish_reason == "stop"
+        rollout = self._targets.of_transcript(prompt, completion.turns_to_learn(), is_finished, is_sampled)
+        # This model's parser takes the broken markup of another format for text.
+        if rollout.episode is not None and rollout.episode.is_well_formed and not completion.is_well_formed:
+            rollout.episode = replace(rollout.episode, is_well_formed=False, num_bad_calls=1)
+            if is_finished or prompt.is_open_ended:  # otherwise it is left out in any case
+                warn_once("sampled responses are not trained on if they may have a malformed or truncated tool call")
+        return rollout
 
     def _has_same_prompt(self, prompt: Prompt, given: dict) -> bool:
         """Sampled tokens continue only the text that they were sampled after, not that of another template."""
@@ -116,6 +113,14 @@ class GivenRollouts:
             return True
         decoded = Detokenizer(self.tokenizer).parse(Rollout(prompt, torch.tensor(tokens), is_end=False))
         return decoded.answer.text.startswith(completion.answer.text)  # with tags that are special tokens
+
+
+def _with_parsed_calls(completion: Completion) -> Completion:
+    """Return a completion whose answer has its tool calls in place of their text; without any, mark it as malformed."""
+    if (parsed := completion.parsed_response) is None:
+        return replace(completion, is_well_formed=False)
+    fields = {**completion.answer.fields, "tool_calls": parsed["tool_calls"]}
+    return replace(completion, answer=replace(completion.answer, content=parsed.get("content") or "", fields=fields))
 
 
 class GivenStream(RolloutStream):

@@ -174,7 +174,7 @@ class SelectionWatch:
             return f"{share} exceed model.data.seq_length with their prompts{marked}; raise it if they are complete"
         if kind == TRUNCATED:
             return f"the length limit truncated {share}; {truncation_remedy(self._has_tools)}"
-        malformed = " or have a malformed tool call" if self._has_tools else ""
+        malformed = " or have a malformed tool call" if self._has_tools or source == "file" else ""
         malformed += " or break the response format" if source == "file" else ""
         remedy = "check --end and the example of what the model sees" if source == "model" else "check the data"
         return f"{share} are empty{malformed}; {remedy}"

@@ -6,7 +6,7 @@ import pytest
 
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.chat.tokens import encode
-from tests.support.sft import published_tokenizer, sft_rollouts, targets, user
+from tests.support.sft import assistant, published_tokenizer, sft_rollouts, targets, user
 from tests.support.weather_calls import TOOLS
 
 CHAT = [user("What is the weather in Boston?")]
@@ -61,3 +61,11 @@ def test_a_broken_call_is_left_out_and_does_not_reject_the_file(name, fields, tm
     good, broken = sft_rollouts(published_tokenizer(name), tmp_path, rows)
     broken.prompt.is_open_ended = True
     assert good.is_fit and not broken.is_fit
+
+
+@pytest.mark.parametrize("name", STUDENTS)
+def test_an_episode_with_a_malformed_call_is_left_out(name, tmp_path):
+    turns = [assistant(HERMES[:30]), user("That is no valid call."), assistant("It is sunny.")]
+    given = line("It is sunny.", parsed_response=None, call_parsing=None, messages=turns, well_formed=False)
+    (rollout,) = sft_rollouts(published_tokenizer(name), tmp_path, [given])
+    assert not rollout.is_fit
