@@ -132,8 +132,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     # true: SFT learns the name of each row's label, not its number; null: true with the grader label, or if --labels
     # gives names to numbers
     sft_on_labels: null
-    # what a chat template writes before an answer and after it, to split whole chats in raw text; null: megatron-rs
-    # train takes them from the model's template if the data has such chats
+    # an assistant turn's header, the markup after it and its end token, at which whole chats in raw text are split;
+    # null: megatron-rs train takes them from the model's template if the data has such chats
     answer_marks: null
     system_prompt: null # system message for chats that have none
     # variables of the chat template, such as {enable_thinking: false}; a row's own column wins

@@ -235,22 +235,26 @@ class ChatTemplate:
         return self.assistant_header(self.probe([QUESTION], add_generation_prompt=True))
 
     @cached_property
-    def answer_marks(self) -> tuple[str, str] | None:
-        """The text before an assistant's answer and the token after it; None if the template lacks one of them."""
+    def answer_marks(self) -> tuple[str, str, str] | None:
+        """The header of an assistant's turn, any markup between it and a plain answer, and the token after the answer.
+
+        It is None if the template lacks the header or that token.
+        """
         finished = self.probe([QUESTION, assistant_message(MARK)]).partition(QUESTION["content"])[2].partition(MARK)[0]
         # A generation prompt and a finished turn can each go on with a reasoning block that the other lacks.
         header = min(self._header, finished, key=len)
         end = next((name for name, token in self.ends.items() if token == self.end_id), self.after_answer.strip())
         is_common = self._header.startswith(header) and finished.startswith(header)
-        return (header, end) if is_common and header.strip() and end else None
+        return (header, finished.removeprefix(header), end) if is_common and header.strip() and end else None
 
     def ends_with_answer(self, text: str) -> bool:
         """Return whether a text is a chat in this template whose last turn is a finished answer."""
         if self.answer_marks is None or self.answer_marks[0] not in text:
             return False
-        header, end = self.answer_marks
+        header, _, end = self.answer_marks
         *turns, last = text.split(header)
-        if not last and len(turns) > 1 and end in header:  # a generation prompt may follow an answer directly
+        # A header may follow an assistant's message directly: a needless generation prompt, or gpt-oss's next channel.
+        if not last and len(turns) > 1 and (end in header or self.find_end(header) is not None):
             return self.find_end(turns[-1]) is None and end not in turns[-1]
         return last.rstrip().endswith((end, *self.ends))
 

@@ -232,7 +232,8 @@ def _check_values(values: Mapping, family: Family) -> None:
     if (problem := family.problem(values)) is not None:
         raise _Refused(*problem)
     if family.activation_key and (activation := values[family.activation_key]) not in family.activations:
-        raise _Refused(family.activation_key, f"only {', '.join(family.activations)} are supported", activation)
+        verb = "is" if len(family.activations) == 1 else "are"
+        raise _Refused(family.activation_key, f"only {', '.join(family.activations)} {verb} supported", activation)
 
 
 def _check_recurrence(sizes: Mapping | None) -> None:

@@ -68,10 +68,10 @@ class DataSettings(OpenSection):
     )
     answer_marks: list[str] | None = Field(
         None,
-        min_length=2,
-        max_length=2,
-        description="what a chat template writes before an answer and after it, to split whole chats in raw text; "
-        "null: megatron-rs train takes them from the model's template if the data has such chats",
+        min_length=3,
+        max_length=3,
+        description="an assistant turn's header, the markup after it and its end token, at which whole chats in raw "
+        "text are split; null: megatron-rs train takes them from the model's template if the data has such chats",
     )
     system_prompt: str | None = Field(None, description="system message for chats that have none")
     chat_template_kwargs: dict[str, Any] | None = Field(

@@ -10,7 +10,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import with_text
 from tests.support.commands import cli  # noqa: F401
 from tests.support.files import read, write
-from tests.support.sft import PUBLISHED, assistant, published_tokenizer, user
+from tests.support.sft import PUBLISHED, assistant, published_tokenizer, sft_rollouts, trained_turns, user
 from tests.support.tiers import by_tier
 from tests.support.tiny import END, save_tiny_llama
 
@@ -21,7 +21,7 @@ TEMPLATE = (
 )
 # The first three take only typed content parts. GLM writes nothing after its last answer, which may thus be a prefill.
 NAMES = [name for name in PUBLISHED if not name.startswith(("idefics", "llava", "smolvlm", "glm"))]
-FORM = RecordForm(answer_marks=(HEADER, END))
+FORM = RecordForm(answer_marks=(HEADER, "", END))
 
 
 def prompt(question="What is 40 + 2?"):
@@ -41,9 +41,27 @@ def test_a_published_template_leaves_no_answer_in_the_prompt_without_a_warning(n
         assert record["text"] == text and "finished turn" in log_lines[-1]
         return
     assert "40 + 2" in record["text"] and "42." not in record["text"] and text.startswith(record["text"])
-    assert record["answer"].endswith("It is 42.") and not any("finished turn" in line for line in log_lines)
+    assert record["answer"] == "It is 42." and not any("finished turn" in line for line in log_lines)
     if (known := with_prompt({"text": text}))["text"] != text:
-        assert known == with_prompt({"text": text}, form)
+        assert known["text"] == record["text"]
+
+
+@pytest.mark.parametrize("name", ["gptoss", "deepseekv3", "gemma4", "cohere2", "phi4"])
+@pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])
+def test_sft_learns_the_rest_of_the_text(name, data_impl, tmp_path):
+    template = template_of(tokenizer := published_tokenizer(name))
+    text = template.render([user("What is 40 + 2?"), assistant("It is 42.")], add_generation_prompt=False)
+    (rollout,) = sft_rollouts(tokenizer, tmp_path, [{"text": text}], data_impl, answer_marks=[*template.answer_marks])
+    ((context, target),) = trained_turns(rollout, tokenizer)
+    assert "42." not in context and target.endswith(f"It is 42.{template.answer_marks[2]}")
+    assert (context + target).endswith(text[: text.index("It is 42.")][-40:] + target[target.index("It is 42.") :])
+
+
+def test_reasoning_that_stays_in_the_prompt_of_gpt_oss_gets_a_warning(log_lines):
+    template = template_of(tokenizer := published_tokenizer("gptoss"))
+    text = template.render([user("Hello"), assistant("Hi.", thinking="A greeting.")], add_generation_prompt=False)
+    record = with_text(with_prompt({"text": text}, RecordForm(answer_marks=template.answer_marks)), tokenizer)
+    assert record["answer"] == "Hi." and "finished turn" in log_lines[0]
 
 
 @pytest.mark.parametrize("column", ["text", "prompt"])
@@ -74,5 +92,5 @@ def test_commands_take_the_marks_from_the_model(cli):  # noqa: F811
     assert [line["prompt"] for line in read("out.jsonl")] == [prompt(n) for n in range(4)]
     for steps in (1, 2):
         cli(f"train model --rollouts rows.jsonl --batch-size 2 --max-steps {steps} --run run")
-        assert list(OmegaConf.load("run.yaml").model.data.answer_marks) == [f"{END}\n{HEADER}", END]
+        assert list(OmegaConf.load("run.yaml").model.data.answer_marks) == [f"{END}\n{HEADER}", "", END]
     assert {line["response"] for line in read("run/rollouts/train_rank0.jsonl")} == {f"It is {n}." for n in range(4)}

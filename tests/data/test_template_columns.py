@@ -85,6 +85,8 @@ def test_rewards_keep_the_column_and_a_record_can_be_read_again():
 
 
 def test_a_missing_column_gets_a_warning(log_lines):
+    with_prompt({"messages": ROW["messages"], "chat_template_kwargs": {"documents": DOCUMENTS}}, PASSED)
+    assert not log_lines
     with_prompt({"messages": ROW["messages"]}, PASSED)
     assert "rows that lack 'documents'" in log_lines[0]
 

@@ -42,7 +42,8 @@ def value_of(record: dict, name: str, key: str):
     if "{" in name:
         return _filled_in(record, name, key)
     if key.startswith(VARIABLE_PREFIX):  # in a mixed dataset, only some rows have documents
-        warn_once(f"rows that lack {name!r} get no template variable from it; if all do, correct {_entry(key)}")
+        if not has(record, key):  # a generated dataset has the variable already
+            warn_once(f"rows that lack {name!r} get no template variable from it; if all do, correct {_entry(key)}")
         return None
     raise ValueError(f"no {name!r} among the keys {names_in(record)}; correct {_entry(key)}")
 

@@ -39,7 +39,7 @@ _HEADER = rf"(?:{_CONTROL_TOKEN})(?:assistant|model)\b|[|\uff5c](?:[Aa]ssistant|
 _RENDERED = re.compile(rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*({_CONTROL_TOKEN}).*?(?:{_HEADER})", re.DOTALL)
 LAST_MESSAGE, END_OF_TEXT = "the last message", 'the end of "text"'
 _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
-AnswerMarks = tuple[str, str]  # what a chat template writes before an assistant's answer, and the token after it
+AnswerMarks = tuple[str, str, str]  # see `ChatTemplate.answer_marks`
 
 
 KNOWN = frozenset(
@@ -269,8 +269,8 @@ def without_end(text: str) -> str:
 def split_at_marks(text: str, marks: AnswerMarks) -> tuple[str, str] | None:
     """Return a rendered chat's prompt and its last answer; None unless the chat ends with a finished answer."""
     before, header, last = text.rpartition(marks[0])
-    answer, end, rest = last.partition(marks[1])
-    is_last = not without_end(rest.replace(marks[1], ""))
+    answer, end, rest = last.partition(marks[2])
+    is_last = not without_end(rest.replace(marks[2], ""))
     return (before + header, answer) if header and end and is_last and answer.strip() else None
 
 
@@ -293,7 +293,8 @@ def _without_end(reading: Reading, marks: AnswerMarks | None) -> Reading:
     prompt, answer = parts
     if reading.answer_column and reading.answer_column.lower() in _ANSWERS:
         return replace(reading, prompt=prompt, response=answer.strip())
-    return Reading(prompt, reading.columns, answer.strip(), END_OF_TEXT, answer.strip())
+    reference = answer.removeprefix(marks[1]) if marks else answer
+    return Reading(prompt, reading.columns, reference.strip(), END_OF_TEXT, answer.strip())
 
 
 def _is_answered(text, known: dict, question: str) -> bool:

@@ -136,7 +136,7 @@ class RecordForm:
             target_labels=saved_labels(data) if settings.sft_on_labels else None,
             response_format=saved_schema(data),
             labelled_column=unprotected(settings.labelled_column) or None,
-            answer_marks=(marks[0], marks[1]) if marks else None,
+            answer_marks=(marks[0], marks[1], marks[2]) if marks else None,
         )
 
     def mapped(self, row: dict) -> dict:
