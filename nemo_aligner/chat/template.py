@@ -256,7 +256,10 @@ class ChatTemplate:
         # A header may follow an assistant's message directly: a needless generation prompt, or gpt-oss's next channel.
         if not last and len(turns) > 1 and (end in header or self.find_end(header) is not None):
             return self.find_end(turns[-1]) is None and end not in turns[-1]
-        return last.rstrip().endswith((end, *self.ends))
+        if not last.removesuffix(self.think.prefill(text)) and len(turns) > 1:
+            return turns[-1].rstrip().endswith(end) and turns[-1].count(end) == 1
+        after_call = self.call_format.stop if self.call_format else None
+        return last.rstrip().endswith((end, *self.ends, after_call or end))
 
     @cached_property
     def variables(self) -> frozenset[str]:

@@ -8,6 +8,7 @@ import torch
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import assistant_message
 from nemo_aligner.chat.response_format import SCHEMA_ERROR
+from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.data.nlp.rollout_file import checksum_of
 from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.generation.completions import Detokenizer
@@ -91,7 +92,13 @@ class GivenRollouts:
     def _of_turns(self, prompt: Prompt, completion: Completion, is_sampled: bool) -> Rollout:
         """Render a response's messages in this model's format; one with a malformed tool call is not trainable."""
         is_finished = completion.finish_reason == "stop"
-        rollout = self._targets.of_transcript(prompt, completion.turns_to_learn(), is_finished, is_sampled)
+        turns = completion.turns_to_learn()
+        has_parallel_calls = any(len(turn.get("tool_calls") or ()) > 1 for turn in turns)
+        makes_one_call = has_chat_template(self.tokenizer) and template_of(self.tokenizer).is_harmony
+        if is_sampled and has_parallel_calls and makes_one_call:
+            warn_once("sampled responses with several tool calls in a turn are left out, as this model makes only one")
+            return Rollout(prompt, torch.zeros(1, dtype=torch.int64), is_end=True, is_empty=True)
+        rollout = self._targets.of_transcript(prompt, turns, is_finished, is_sampled)
         # This model's parser takes the broken markup of another format for text.
         if rollout.episode is not None and rollout.episode.is_well_formed and not completion.is_well_formed:
             rollout.episode = replace(rollout.episode, is_well_formed=False, num_bad_calls=1)

@@ -94,3 +94,20 @@ def test_commands_take_the_marks_from_the_model(cli):  # noqa: F811
         cli(f"train model --rollouts rows.jsonl --batch-size 2 --max-steps {steps} --run run")
         assert list(OmegaConf.load("run.yaml").model.data.answer_marks) == [f"{END}\n{HEADER}", "", END]
     assert {line["response"] for line in read("run/rollouts/train_rank0.jsonl")} == {f"It is {n}." for n in range(4)}
+
+
+@pytest.mark.parametrize("name", ["deepseekv3", "gemma4", "qwen3", "phi4"])
+def test_an_answer_before_a_needless_generation_prompt_is_noticed(name):
+    template, chat = template_of(published_tokenizer(name)), [user("Hello"), assistant("Hi.")]
+    header = template.answer_marks[0]
+    text = template.render(chat, add_generation_prompt=False)
+    whole = text[: text.index("Hi.")] + "Hi." + ("" if template.answer_marks[2] in header else template.answer_marks[2])
+    assert template.ends_with_answer(whole + header)
+    assert not template.ends_with_answer(template.render([*chat, user("And you?")]))
+
+
+def test_a_finished_tool_call_of_gemma_4_is_noticed():
+    template = template_of(published_tokenizer("gemma4"))
+    call = {"id": "call00001", "type": "function", "function": {"name": "price", "arguments": {"thing": "tea"}}}
+    chat = [user("Hello"), assistant("", tool_calls=[call])]
+    assert template.ends_with_answer(template.render(chat, add_generation_prompt=False))

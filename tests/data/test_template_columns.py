@@ -108,3 +108,11 @@ def test_the_advised_entry_works_in_a_run_and_in_its_config(cli):  # noqa: F811
     cli("evaluate model --config run.yaml --prompts rows.jsonl --output evaluation")
     for file in (*Path("run/rollouts").glob("[tv]*_rank0.jsonl"), *Path("evaluation").glob("*.jsonl")):
         assert all("4711" in line["prompt"] for line in read(file)), file
+
+
+def test_cells_that_pandas_has_written_in_python_syntax_are_read(tmp_path):
+    tools = [{"type": "function", "function": {"name": "open", "parameters": {"type": "object", "properties": {}}}}]
+    pd.DataFrame([{**ROW, "tools": tools}]).to_csv(path := tmp_path / "rows.csv", index=False)
+    record = PromptFile(str(path), PASSED)[0]
+    assert record["chat_template_kwargs"] == {"documents": DOCUMENTS}
+    assert [tool["function"]["name"] for tool in record["tools"]] == ["open"]

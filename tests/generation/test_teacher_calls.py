@@ -69,3 +69,10 @@ def test_an_episode_with_a_malformed_call_is_left_out(name, tmp_path):
     given = line("It is sunny.", parsed_response=None, call_parsing=None, messages=turns, well_formed=False)
     (rollout,) = sft_rollouts(published_tokenizer(name), tmp_path, [given])
     assert not rollout.is_fit
+
+
+def test_parallel_calls_are_left_out_for_a_student_that_makes_one_per_turn(tmp_path, log_lines):
+    calls = [{**MESSAGE["tool_calls"][0], "id": name} for name in ("call00001", "call00002")]
+    parallel = line(2 * HERMES, prompt="other", parsed_response={**MESSAGE, "tool_calls": calls}, number=1)
+    one, two = sft_rollouts(published_tokenizer("gptoss"), tmp_path, [line(HERMES, prompt="other"), parallel])
+    assert one.is_fit and not two.is_fit and any("several tool calls" in each for each in log_lines)

@@ -4,6 +4,7 @@ import contextlib
 import functools
 import json
 import re
+from typing import Any
 
 from nemo_aligner.chat.messages import ThinkTags
 from nemo_aligner.chat.python_text import python_literal
@@ -120,6 +121,12 @@ def _opened(value):
             ]
             return chat if chat[-1]["content"] else chat[:-1]
     return value
+
+
+def spelled_out(cell: object) -> Any:
+    """Return the list or dict that a table's cell spells in JSON or in Python; any other cell stays as it is."""
+    value = literal(cell) if isinstance(cell, str) and cell[:1] in ("{", "[") else None
+    return value if isinstance(value, list | dict) else cell
 
 
 def literal(text: str) -> object:

@@ -10,8 +10,8 @@ import numpy as np
 
 from nemo_aligner.chat.messages import is_trained
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, without_nulls
-from nemo_aligner.data.nlp.columns import MISSING, find, parsed
+from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, spelled_out, without_nulls
+from nemo_aligner.data.nlp.columns import MISSING, find
 from nemo_aligner.data.nlp.original_columns import TURN, keeping_originals
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_forms import (
@@ -117,7 +117,7 @@ def turns_of(row: dict, form: ColumnMapping) -> list[dict]:
         return [row]
     column, completion = _completion(fields, reading)
     chat = [*reading.prompt, *(completion or reading.last_messages)]
-    messages, tools = standard_messages(chat, without_nulls(parsed(fields.get("tools"))) or [])
+    messages, tools = standard_messages(chat, without_nulls(spelled_out(fields.get("tools"))) or [])
     messages = list(map(weighted, messages))
     first_question = next((index for index, each in enumerate(messages) if each["role"] == "user"), 0)
     answers = [index for index, each in enumerate(messages) if each["role"] == "assistant" and index > first_question]

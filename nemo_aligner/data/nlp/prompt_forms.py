@@ -34,7 +34,7 @@ _TURN_OF_MODEL = re.compile(
 )
 _ENDS_A_TURN = re.compile(r"</s>|<\|(?:im_end|eot_id|end|endoftext|end_of_text)\|>|<end_of_turn>|<eos>")
 # A rendered chat begins with a control token, and has the header of an assistant's turn.
-_CONTROL_TOKEN = r"<[|\uff5c][^|\uff5c<>\s]+[|\uff5c]>|\[\|\w+\|\]|\[INST\]|<start_of_turn>"
+_CONTROL_TOKEN = r"<[|\uff5c][^|\uff5c<>\s]+[|\uff5c]>|\[\|\w+\|\]|\[INST\]|<start_of_turn>|<\|turn>"
 _HEADER = rf"(?:{_CONTROL_TOKEN})(?:assistant|model)\b|[|\uff5c](?:[Aa]ssistant|CHATBOT_TOKEN)[|\uff5c]|\[/INST\](?!\S)"
 _RENDERED = re.compile(rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*({_CONTROL_TOKEN}).*?(?:{_HEADER})", re.DOTALL)
 LAST_MESSAGE, END_OF_TEXT = "the last message", 'the end of "text"'

@@ -10,7 +10,7 @@ from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_valid_chat
+from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_valid_chat, spelled_out
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
 from nemo_aligner.data.nlp.openai_rows import check_preferred_answer, is_preference_pair
 from nemo_aligner.data.nlp.original_columns import keeping_originals
@@ -352,7 +352,7 @@ def _transcript(fields: dict, response: object, all_turns: bool, is_sampled: boo
         fields, column = (fields, None) if isinstance(question, str) else ({**fields, "messages": question}, "messages")
     if column is None:
         return None
-    chat, tools, completion = as_chat(fields[column]), tools_of({"tools": parsed(fields.get("tools"))}), []
+    chat, tools, completion = as_chat(fields[column]), tools_of({"tools": spelled_out(fields.get("tools"))}), []
     if isinstance(response, (list, dict)) and response:
         completion = as_chat(response)
     elif isinstance(response, str) and (all_turns or tools) and not is_sampled and chat[-1]["role"] != "assistant":

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from nemo_aligner.chat.messages import tools_of
-from nemo_aligner.data.nlp.chats import without_nulls
-from nemo_aligner.data.nlp.columns import VARIABLE_PREFIX, parsed
+from nemo_aligner.data.nlp.chats import spelled_out, without_nulls
+from nemo_aligner.data.nlp.columns import VARIABLE_PREFIX
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.template_kwargs import RESERVED
 from nemo_aligner.errors import ConfigError
@@ -50,7 +50,7 @@ def _is_set(value: object) -> bool:
 
 def _as_variable(value: Any) -> Any:
     """Return a cell's value without the changes that a table makes: JSON and booleans as text, and filled-in nulls."""
-    return _BOOLEANS.get(value.lower(), parsed(value)) if isinstance(value, str) else without_nulls(value)
+    return _BOOLEANS.get(value.lower(), spelled_out(value)) if isinstance(value, str) else without_nulls(value)
 
 
 def _is_within(value: object, text: str) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 
 from nemo_aligner.chat.call_formats import GLAIVE, HERMES
 from nemo_aligner.chat.messages import Call, ThinkTags, as_call, assistant_message
-from nemo_aligner.data.nlp.chats import is_valid_chat, literal, without_nulls
+from nemo_aligner.data.nlp.chats import is_valid_chat, literal, spelled_out, without_nulls
 from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.data.nlp.prompt_forms import chat_column
 
@@ -51,7 +51,7 @@ def with_standard_prompt(fields: dict) -> dict:
         fields = {**_without(fields, "chat", "system"), **_from_glaive(fields.get("system") or "", fields["chat"])}
     if not fields.get("tools") and _are_functions(parsed(fields.get("functions"))) and chat_column(fields):
         fields = {**_without(fields, "functions"), "tools": fields["functions"]}
-    if _are_functions(tools := parsed(fields.get("tools"))):
+    if _are_functions(tools := spelled_out(fields.get("tools"))):
         fields = {**fields, "tools": [_tool(tool) for tool in without_nulls(tools)]}
     return fields
 
