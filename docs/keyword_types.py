@@ -12,6 +12,13 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict
 '''
+_COMMANDS = ("train", "generate", "evaluate", "score", "convert")
+# Each base class has the keywords that these commands share.
+_BASES: dict[str, tuple[str, ...]] = {
+    "_Model": ("train", "generate", "evaluate", "convert"),
+    "_Scoring": ("train", "generate", "evaluate", "score"),
+    "_Sampling": ("train", "generate", "evaluate"),
+}
 _OF_ANY_KIND = (*DATA, *CODE, "labels", "response_format")
 
 
@@ -28,11 +35,21 @@ def annotation(keyword: Keyword) -> str:
 
 def page() -> str:
     """Return the module's source."""
+    entries = {
+        command: [
+            f"    {each.name}: {annotation(each)}"
+            for each in keywords_of(command).values()
+            if (command, each.name) != ("generate", "output")
+        ]
+        for command in _COMMANDS
+    }
     lines = [_HEAD]
-    for command in ("train", "generate", "evaluate", "score", "convert"):
-        keywords = [each for each in keywords_of(command).values() if (command, each.name) != ("generate", "output")]
-        lines += ["", f"class {command.capitalize()}(TypedDict, total=False):"]
-        lines += [*(f"    {each.name}: {annotation(each)}" for each in keywords), ""]
+    for name, commands in (_BASES | {command.capitalize(): (command,) for command in _COMMANDS}).items():
+        shared = [entry for entry in entries[commands[0]] if all(entry in entries[each] for each in commands)]
+        for command in commands:
+            entries[command] = [entry for entry in entries[command] if entry not in shared]
+        bases = ["TypedDict"] if name in _BASES else [base for base in _BASES if commands[0] in _BASES[base]]
+        lines += ["", f"class {name}({', '.join(bases)}, total=False):", *shared, ""]
     return "\n".join(lines)
 
 

@@ -9,6 +9,12 @@ logging.addLevelName(NOTE, "NOTE")
 log = logging.getLogger("nemo_logger.nemo_aligner")  # a child of NeMo's logger, so that it has its handlers
 
 
+class Verbatim(str):
+    """A message that quotes a prompt or a response, and is therefore never reworded."""
+
+    __slots__ = ()
+
+
 def note(message: str) -> None:
     log.log(NOTE, message, stacklevel=2)
 

@@ -23,8 +23,9 @@ from rich.spinner import Spinner
 from rich.table import Column, Table
 from rich.text import Text
 
+from nemo_aligner.caller import report, reworded
 from nemo_aligner.disk import DISK_IS_FULL
-from nemo_aligner.log import NOTE
+from nemo_aligner.log import NOTE, Verbatim
 from nemo_aligner.words import duration_in_words
 
 # What a cell of a notebook starts has a terminal that erases nothing: the rests of a progress line would stay there.
@@ -62,13 +63,15 @@ def _writing() -> Iterator[None]:
 
 def show(message: str, on: Console = console) -> None:
     """Print above the progress. In a file, a line stays one line; on a terminal, all but commands wrap at words."""
+    message = message if isinstance(message, Verbatim) else reworded(message)
     with _writing():
         _display.note_output()
         on.print(Text(_fitted(message, on), "yellow" if message.startswith(WARNING) else ""), soft_wrap=True)
 
 
 def show_error(message: object) -> None:
-    """Wrapped in the same way, but printed on any rank."""
+    """Print an error on any rank, and report it to the Python program that has started the job, if there is one."""
+    report("error", message := reworded(str(message)))
     write_lines("stderr", _fitted(f"{_ERROR}{message}", console) + "\n")
 
 
@@ -115,7 +118,8 @@ class _OnTerminal(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         prefix = WARNING if record.levelno == logging.WARNING else ""
         is_exempt = hasattr(record, "is_of_this_rank") and console.quiet
-        show(prefix + self.format(record), Console(stderr=True) if is_exempt else console)
+        message = record.msg if isinstance(record.msg, Verbatim) else prefix + self.format(record)
+        show(message, Console(stderr=True) if is_exempt else console)
 
 
 ON_TERMINAL = _OnTerminal(NOTE)

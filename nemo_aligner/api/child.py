@@ -7,8 +7,6 @@ import sys
 import threading
 import time
 
-CALLER = "NEMO_ALIGNER_CALLER"  # holds the calling process's id and its `sys.path`
-
 
 def _end_with(caller: int) -> None:
     """Kill this process's group once the caller has gone. Workers have groups of their own, and end with their rank."""
@@ -18,17 +16,21 @@ def _end_with(caller: int) -> None:
 
 
 if __name__ == "__main__":
-    caller, sys.path[:] = json.loads(os.environ[CALLER])
+    caller = json.loads(os.environ["NEMO_ALIGNER_CALLER"])  # a `Caller`, whose module can be imported only after this
+    sys.path[:] = caller["path"]
     if os.getpgrp() == os.getpid():  # the first rank
-        threading.Thread(target=_end_with, args=(caller,), daemon=True).start()
+        threading.Thread(target=_end_with, args=(caller["pid"],), daemon=True).start()
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # an interrupt during the imports needs no traceback
 
     import typer
 
+    from nemo_aligner.api.wording import for_python
+    from nemo_aligner.caller import set_rewording
     from nemo_aligner.commands.main import app
     from nemo_aligner.launch.fast_imports import owning_the_process
     from nemo_aligner.terminal import show_error
 
+    set_rewording(for_python)
     try:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         with owning_the_process():

@@ -17,8 +17,9 @@ from types import CodeType
 from typing import Any
 
 from nemo_aligner.api.keywords import CODE, DATA
+from nemo_aligner.api.modules import is_importable
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.environments.pickling import pickled
+from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
@@ -32,18 +33,28 @@ class Inputs:
         self._created, self._replaced = list[Path](), dict[Path, Path]()  # the latter maps to the earlier version
         self._lock: int | None = None
         self.codes: list[CodeType] = []  # of the pickled functions
+        self.views: dict[str, str] = {}  # the attribute `reward_sees` of the rewards, by their names
 
     def as_names(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the keywords' values, with the names of files in place of data, functions and a response format."""
+        """Return the keywords' values, with the names of files in place of data, functions, a schema and a template."""
         names = dict(values)
         for keyword, value in values.items():
             if keyword in DATA:
                 names[keyword] = self.data(keyword, value)
-            elif keyword in CODE:
-                is_list = isinstance(value, list | tuple)
-                names[keyword] = [self._code(keyword, x) for x in value] if is_list else self._code(keyword, value)
             elif keyword == "response_format" and isinstance(value, Mapping):
                 names[keyword] = self._write_data(keyword, ".json", json.dumps(value).encode())
+            elif keyword == "chat_template" and isinstance(value, str) and ("{{" in value or "{%" in value):
+                names[keyword] = self._write_data(keyword, ".jinja", value.encode())
+        code = [(keyword, each) for keyword in CODE if keyword in values for each in _as_list(values[keyword])]
+        rewards, tools = ([each for each in code if (each[0] == "reward") is wanted] for wanted in (True, False))
+        # Each reward has a process of its own. The tools and the environment share one, and thus their variables.
+        found = [*(self._code_names([each])[0] for each in rewards), *self._code_names(tools)]
+        for keyword in (keyword for keyword in CODE if keyword in values):
+            own = [name for (its, _), name in zip([*rewards, *tools], found, strict=True) if its == keyword]
+            names[keyword] = own if isinstance(values[keyword], list | tuple) else own[0]
+        for (_, reward), name in zip(rewards, found, strict=False):
+            view = getattr(reward, "reward_sees", None) or getattr(getattr(reward, "func", None), "reward_sees", None)
+            self.views |= {name: view} if isinstance(view, str) else {}
         return names
 
     def data(self, keyword: str, data: Any) -> Any:
@@ -58,30 +69,38 @@ class Inputs:
             data = data.with_format(None)
             if any(isinstance(each, datasets.ClassLabel) for each in data.features.values()):
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
-        if not hasattr(data, "__iter__"):
+        if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
         if not (rows := [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword)]):
             raise ConfigError(f"{keyword} has no rows")
         return self._write_data(keyword, ".jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
 
-    def _code(self, keyword: str, code: Any) -> Any:
-        """Return the name by which the command finds a function or class: that of its module, or of its pickle."""
-        if not (callable(code) or isinstance(code, Mapping)):
-            return code
-        inner = getattr(code, "func", code)  # of a partial function
-        name, module = getattr(inner, "__name__", type(inner).__name__), inspect.getmodule(code)
-        if _is_importable(module) and getattr(module, name, None) is code:
-            return f"{module.__name__}.{name}"  # type: ignore[union-attr]
-        name = name if name.isidentifier() else keyword
+    def _code_names(self, given: list[tuple[str, Any]]) -> list[Any]:
+        """Return the names by which the command finds the functions and classes that run in one process.
+
+        `given` has each with its keyword. A name is that of the object's module, or of its pickle.
+        """
+        names = [_imported_name(code) if callable(code) or isinstance(code, Mapping) else code for _, code in given]
+        copied = [index for index, name in enumerate(names) if name is None and given[index][1] is not None]
+        for index, content in zip(copied, self._pickled([given[index] for index in copied]), strict=True):
+            keyword, code = given[index]
+            name = _name_of(code) if _name_of(code).isidentifier() else keyword
+            number = 1 + sum(path.name.startswith(keyword) for path in self._written)
+            names[index] = f"{self._write(f'{keyword}_{number}_{name}{PICKLE}', content)}:{name}"
+        return names
+
+    def _pickled(self, given: list[tuple[str, Any]]) -> list[bytes]:
         try:
-            content = pickled(code, self.codes)
+            return pickled_together([code for _, code in given], self.codes)
         except Exception as error:  # an object's own pickling can raise anything
+            for each in given[:-1]:
+                self._pickled([each])  # to name the one that fails
+            keyword, code = given[-1]
             raise TypeError(
-                f"{keyword}: {name} runs in another process, but uses an object that cannot be copied there ({error}); "
-                "create that object within the function, or in the __init__ of a class that you give in its place"
+                f"{keyword}: {_name_of(code)} runs in another process, but uses an object that cannot be copied there "
+                f"({error}); create that object within the function, or in the __init__ of a class that you give in "
+                "its place"
             ) from error
-        number = 1 + sum(path.name.startswith(keyword) for path in self._written)
-        return f"{self._write(f'{keyword}_{number}_{name}{PICKLE}', content)}:{name}"
 
     def _write_data(self, keyword: str, suffix: str, content: bytes) -> Path:
         return self._write(f"{keyword}_{_digest(content)}{suffix}", content)
@@ -92,11 +111,14 @@ class Inputs:
         self._written.append(path := self._folder / name)
         if (earlier := path.read_bytes() if path.is_file() else None) == content:
             return path
-        (partial := path.with_name(f".partial-{name}")).write_bytes(content)
+        (partial := path.with_name(f".partial-{name}")).unlink(missing_ok=True)
+        partial.touch(0o600 if path.suffix == PICKLE else 0o666)  # a function may have captured an API key
+        partial.write_bytes(content)
         if earlier is None:
             self._created.append(path)
         else:
             self._replaced[path] = path.replace(path.with_name(f"earlier_{_digest(earlier)}_{name}"))
+            self._replaced[path].chmod(partial.stat().st_mode)
         return partial.replace(path)
 
     def keep(self) -> None:
@@ -127,13 +149,21 @@ def _digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()[:8]
 
 
-def _is_importable(module: Any) -> bool:
-    """Return whether another process with this one's `sys.path` finds the same module under its name."""
-    if module is None or module.__name__ == "__main__" or getattr(module, "__file__", None) is None:
-        return False
-    stem = Path(*module.__name__.split("."))
-    files = (Path(folder, file) for folder in sys.path for file in (f"{stem}.py", stem / "__init__.py"))
-    return any(file.resolve() == Path(module.__file__).resolve() for file in files)
+def _as_list(value: Any) -> list:
+    return list(value) if isinstance(value, list | tuple) else [value]
+
+
+def _name_of(code: Any) -> str:
+    inner = getattr(code, "func", code)  # of a partial function
+    return getattr(inner, "__name__", type(inner).__name__)
+
+
+def _imported_name(code: Any) -> str | None:
+    """Return the dotted name by which another process imports a function or class; None if it must be pickled."""
+    name, module = _name_of(code), inspect.getmodule(code)
+    if module is None or getattr(module, name, None) is not code or not is_importable(module):
+        return None
+    return f"{module.__name__}.{name}"
 
 
 def _as_parquet(dataset: Any) -> bytes:

@@ -20,9 +20,10 @@ from typing_extensions import Unpack
 
 from nemo_aligner.api import options
 from nemo_aligner.api.inputs import Inputs, inputs_beside
-from nemo_aligner.api.keywords import in_keywords, keywords_of, named_values, override, with_keywords
+from nemo_aligner.api.keywords import keywords_of, named_values, override, with_home, with_keywords
 from nemo_aligner.api.process import run_command
 from nemo_aligner.api.results import Evaluation, Rows, Run, read_table
+from nemo_aligner.api.wording import in_keywords
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import new_evaluation_folder
@@ -49,7 +50,8 @@ def train(
         KeyboardInterrupt: once the interrupted run has saved a checkpoint.
     """
     values = named_values("train", keywords)
-    overrides = [override(key, value) for key, value in (settings or {}).items()]
+    settings = {key: with_home(x) if key.endswith(("_dir", "_path")) else x for key, x in (settings or {}).items()}
+    overrides = [override(key, value) for key, value in settings.items()]
     folder, output = _folder_of_run(values), values.get("output")
     saved = _saved_models(folder)
     with inputs_beside(folder, "run") as inputs:
@@ -58,7 +60,7 @@ def train(
         finally:
             if folder.is_dir() and not values.get("dry_run") and (not saved or _saved_models(folder) != saved):
                 inputs.keep()
-    return Run.read(folder, output and Path(output), is_finished and not values.get("dry_run"))
+    return Run.read(folder.absolute(), output and Path(output).absolute(), is_finished and not values.get("dry_run"))
 
 
 @with_keywords("generate")
@@ -72,9 +74,9 @@ def generate(model: Place, *, output: Place, **keywords: Unpack[options.Generate
         TypeError, ConfigError, KeyboardInterrupt: as in `train`. The same call continues from the saved responses.
     """
     values = named_values("generate", {**keywords, "output": output})
-    with inputs_beside(Path(output), "output") as inputs:
+    with inputs_beside(Path(values["output"]), "output") as inputs:
         _run("generate", [model], values, inputs)
-    return Rows(Path(output))
+    return Rows(Path(values["output"]).absolute())
 
 
 @with_keywords("evaluate")
@@ -91,7 +93,7 @@ def evaluate(*models: Place, **keywords: Unpack[options.Evaluate]) -> Evaluation
     folder = Path(values.setdefault("output", new_evaluation_folder()))
     with inputs_beside(folder, "output") as inputs:
         _run("evaluate", models, values, inputs)
-    return Evaluation.read(folder)
+    return Evaluation.read(folder.absolute())
 
 
 @with_keywords("score")
@@ -106,10 +108,11 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
         TypeError, ConfigError, KeyboardInterrupt: as in `train`. The same call continues, if it writes a file.
     """
     values = named_values("score", keywords)
+    responses = with_home(responses)
     target = values.get("output", responses if isinstance(responses, str | os.PathLike) else None)
     with tempfile.TemporaryDirectory() as scratch, inputs_beside(Path(target or f"{scratch}/x"), "output") as inputs:
         _run("score", [source := inputs.data("responses", responses)], values, inputs)
-        rows = Rows(None, read_table(source)) if target is None else Rows(Path(target))
+        rows = Rows(None, read_table(source)) if target is None else Rows(Path(target).absolute())
     if isinstance(responses, pd.DataFrame):  # pandas aligns an assigned column by its index
         rows.table.index = responses.index
     return rows
@@ -126,9 +129,10 @@ def convert_model(source: Place, target: Place, **keywords: Unpack[options.Conve
     Raises:
         TypeError, ConfigError: as in `train`.
     """
+    target = with_home(target)
     with inputs_beside(Path(target), "target") as inputs:
         _run("convert", [source, target], named_values("convert", keywords), inputs)
-    return Path(target)
+    return Path(target).absolute()
 
 
 def _run(
@@ -144,7 +148,8 @@ def _run(
     flags = [
         argument for name, value in inputs.as_names(values).items() for argument in keywords[name].arguments(value)
     ]
-    return run_command([command, *flags, "--", *map(os.fspath, models), *overrides], inputs.codes)
+    arguments = [command, *flags, "--", *map(os.path.expanduser, models), *overrides]
+    return run_command(arguments, inputs.codes, inputs.views)
 
 
 def _saved_models(folder: Path) -> dict[str, int]:

@@ -6,21 +6,27 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, TypeVar, get_args, get_origin
 
 import yaml
 from typer.models import OptionInfo
 
+from nemo_aligner.api.wording import in_keywords
 from nemo_aligner.commands import main
 from nemo_aligner.configuration.flags import DECLARED, spellings
 from nemo_aligner.configuration.typed_text import in_quotes
+from nemo_aligner.data.files.in_memory import plain
 from nemo_aligner.resolver.other_names import pointer
 
 Function = TypeVar("Function", bound=Callable)
 DATA, CODE = ("prompts", "rollouts", "validation"), ("reward", "tools", "environment")
+_PATHS: tuple[str, ...] = (*DATA, "run", "output", "config", "base_model", "chat_template", "response_format")
+_PATHS += ("original", "tokenizer", "lora")  # of `convert`
 _IN_PYTHON = {
     **dict.fromkeys(DATA, "A path, a list of `Path`s, or the rows: a list, a pandas table or a `datasets.Dataset`"),
     **dict.fromkeys(CODE, "You can also give the Python object itself"),
+    "chat_template": "You can also give the template's text",
     "labels": "You can also give a list, or a dict from values to names",
     "response_format": "You can also give the schema as a dict",
 }
@@ -58,7 +64,8 @@ class Keyword:
         if self.is_mapping and isinstance(value, Mapping):
             return _as_yaml(value, self.name)
         if self.name == "labels" and isinstance(value, list | tuple | Mapping):
-            labels = [f"{x}={value[x]}" for x in value] if isinstance(value, Mapping) else list(map(str, value))
+            given = plain(value, "labels")
+            labels = [f"{x}={given[x]}" for x in given] if isinstance(given, dict) else list(map(str, given))
             if any("," in label for label in labels):
                 raise TypeError(f"labels={value!r:.60}: a label cannot have a comma; leave the labels to the data")
             return ",".join(labels)
@@ -109,6 +116,8 @@ def with_keywords(command: str) -> Callable[[Function], Function]:
 def named_values(command: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the given keywords by their main names, such as `lr` for `learning_rate`, without those that are None.
 
+    A `~` in a path is expanded.
+
     Raises:
         TypeError: for an unknown keyword, with ours for a name of TRL's or vLLM's; or for one that is given twice.
     """
@@ -122,7 +131,14 @@ def named_values(command: str, given: Mapping[str, Any]) -> dict[str, Any]:
             raise TypeError(in_keywords(advice) + '; give settings as settings={"KEY": VALUE}' * bool(is_setting))
         if value is not None and values.setdefault(names[name], value) is not value:
             raise TypeError(f"{name} and {names[name]} are the same keyword; give one of them")
-    return values
+    return {name: with_home(value) if name in _PATHS else value for name, value in values.items()}
+
+
+def with_home(value: Any) -> Any:
+    """Return a path, or a list of `Path`s, with a leading `~` expanded, as a shell would. Other values stay."""
+    if isinstance(value, list | tuple) and all(isinstance(each, os.PathLike) for each in value):
+        return [Path(os.path.expanduser(each)) for each in value]
+    return os.path.expanduser(value) if isinstance(value, str | os.PathLike) else value
 
 
 def override(key: str, value: Any) -> str:
@@ -140,25 +156,6 @@ def override(key: str, value: Any) -> str:
         return "null" if value is None else repr(value)
 
     return f"{key}={text(value)}"
-
-
-def in_keywords(message: str) -> str:
-    """Return a message with keywords in place of flags, such as `max_steps=8` for `--max-steps 8`.
-
-    A command within the message stays as it is, up to its closing backtick or the end of the line.
-    """
-    names = {flag: name for name in DECLARED for flag in spellings(name)}
-
-    def replace(found: re.Match) -> str:
-        if found["flag"] is None:
-            return found[0]
-        name = names.get(found["flag"], found["flag"].lstrip("-").replace("-", "_"))
-        return name if found["value"] is None else f"{name}={found['value']}"
-
-    known = "|".join(map(re.escape, sorted([*names, "--output", "--original", "--tokenizer"], key=len, reverse=True)))
-    value = r"\d+(?:\.\d+)?(?:e-?\d+)?\b|'\{[^'\n]*\}'"  # a number, or a mapping as YAML
-    flags = rf"megatron-rs [^`\n]*|(?<![\w-])(?P<flag>{known})(?![\w-])(?: (?P<value>{value}))?"
-    return re.sub(r"('\w+')(?: / \1)+", r"\1", re.sub(flags, replace, message))  # Typer lists all of a flag's spellings
 
 
 def _plain(value: Any) -> Any:

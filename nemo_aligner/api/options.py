@@ -5,21 +5,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict
 
 
-class Train(TypedDict, total=False):
-    config: str | os.PathLike[str] | None
-    dry_run: bool | None
+class _Model(TypedDict, total=False):
     base_model: str | os.PathLike[str] | None
     expert_lora_layout: Literal["rank_major", "grouped_by_expert"] | None
     chat_template: str | os.PathLike[str] | None
-    prompts: Any
-    rollouts: Any
-    validation: Any
+    rounding: Literal["stochastic", "nearest"] | None
+
+
+class _Scoring(TypedDict, total=False):
     columns: Mapping[str, Any] | str | None
     labels: Any
-    system_prompt: str | os.PathLike[str] | None
     chat_template_kwargs: Mapping[str, Any] | str | None
-    every_turn: bool | None
-    assistant_turns: Literal["last", "all"] | None
     response_format: Any
     encoding: str | os.PathLike[str] | None
     delimiter: str | os.PathLike[str] | None
@@ -31,14 +27,36 @@ class Train(TypedDict, total=False):
     environment_weight: float | None
     timeout: float | None
     reward_workers: int | None
+
+
+class _Sampling(TypedDict, total=False):
+    prompts: Any
+    system_prompt: str | os.PathLike[str] | None
+    every_turn: bool | None
     min_reward: float | str | None
     n: int | None
-    keep: int | None
     max_length: int | None
     temperature: float | None
     top_p: float | None
     end: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
     seed: int | None
+    environment: Any
+    tools: Any
+    max_turns: int | None
+    tools_timeout: float | None
+    precision: Literal["bf16", "float32", "32"] | None
+    devices: int | None
+    tensor_parallel: int | None
+    collective_timeout: float | None
+
+
+class Train(_Model, _Scoring, _Sampling, total=False):
+    config: str | os.PathLike[str] | None
+    dry_run: bool | None
+    rollouts: Any
+    validation: Any
+    assistant_turns: Literal["last", "all"] | None
+    keep: int | None
     lr: float | None
     relative_lr: float | None
     max_steps: int | None
@@ -51,15 +69,6 @@ class Train(TypedDict, total=False):
     sft_epochs: int | None
     lora: bool | None
     lora_rank: int | None
-    environment: Any
-    tools: Any
-    max_turns: int | None
-    tools_timeout: float | None
-    precision: Literal["bf16", "float32", "32"] | None
-    rounding: Literal["stochastic", "nearest"] | None
-    devices: int | None
-    tensor_parallel: int | None
-    collective_timeout: float | None
     run: str | os.PathLike[str] | None
     all_stop_strings: bool | None
     with_prompt: bool | None
@@ -68,45 +77,9 @@ class Train(TypedDict, total=False):
     output: str | os.PathLike[str] | None
 
 
-class Generate(TypedDict, total=False):
-    base_model: str | os.PathLike[str] | None
-    expert_lora_layout: Literal["rank_major", "grouped_by_expert"] | None
-    chat_template: str | os.PathLike[str] | None
-    prompts: Any
-    columns: Mapping[str, Any] | str | None
-    labels: Any
-    system_prompt: str | os.PathLike[str] | None
-    chat_template_kwargs: Mapping[str, Any] | str | None
-    every_turn: bool | None
-    response_format: Any
-    encoding: str | os.PathLike[str] | None
-    delimiter: str | os.PathLike[str] | None
-    reward: Any
-    kwargs: Mapping[str, Any] | str | Sequence[Mapping[str, Any] | str] | None
-    weight: float | Sequence[float] | None
-    reward_sees: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
-    completions: Literal["text", "messages"] | None
-    environment_weight: float | None
-    timeout: float | None
-    reward_workers: int | None
-    min_reward: float | str | None
-    n: int | None
+class Generate(_Model, _Scoring, _Sampling, total=False):
     keep: int | None
-    max_length: int | None
-    temperature: float | None
-    top_p: float | None
-    end: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
-    seed: int | None
-    environment: Any
-    tools: Any
-    max_turns: int | None
-    tools_timeout: float | None
-    precision: Literal["bf16", "float32", "32"] | None
-    rounding: Literal["stochastic", "nearest"] | None
-    devices: int | None
-    tensor_parallel: int | None
     pipeline_parallel: int | None
-    collective_timeout: float | None
     concurrency: int | None
     api_key_env: str | os.PathLike[str] | None
     extra_body: Mapping[str, Any] | str | None
@@ -115,78 +88,24 @@ class Generate(TypedDict, total=False):
     no_reasoning: bool | None
 
 
-class Evaluate(TypedDict, total=False):
+class Evaluate(_Model, _Scoring, _Sampling, total=False):
     config: str | os.PathLike[str] | None
-    base_model: str | os.PathLike[str] | None
-    expert_lora_layout: Literal["rank_major", "grouped_by_expert"] | None
-    chat_template: str | os.PathLike[str] | None
-    prompts: Any
-    columns: Mapping[str, Any] | str | None
-    labels: Any
-    system_prompt: str | os.PathLike[str] | None
-    chat_template_kwargs: Mapping[str, Any] | str | None
-    every_turn: bool | None
-    response_format: Any
-    encoding: str | os.PathLike[str] | None
-    delimiter: str | os.PathLike[str] | None
-    reward: Any
-    kwargs: Mapping[str, Any] | str | Sequence[Mapping[str, Any] | str] | None
-    weight: float | Sequence[float] | None
-    reward_sees: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
-    completions: Literal["text", "messages"] | None
-    environment_weight: float | None
-    timeout: float | None
-    reward_workers: int | None
-    n: int | None
-    max_length: int | None
-    temperature: float | None
-    top_p: float | None
-    end: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
-    seed: int | None
-    environment: Any
-    tools: Any
-    max_turns: int | None
-    tools_timeout: float | None
-    precision: Literal["bf16", "float32", "32"] | None
-    rounding: Literal["stochastic", "nearest"] | None
-    devices: int | None
-    tensor_parallel: int | None
     pipeline_parallel: int | None
-    collective_timeout: float | None
     concurrency: int | None
     api_key_env: str | os.PathLike[str] | None
     extra_body: Mapping[str, Any] | str | None
     token_budget: int | None
-    min_reward: float | str | None
     output: str | os.PathLike[str] | None
 
 
-class Score(TypedDict, total=False):
-    columns: Mapping[str, Any] | str | None
-    labels: Any
-    chat_template_kwargs: Mapping[str, Any] | str | None
-    response_format: Any
-    encoding: str | os.PathLike[str] | None
-    delimiter: str | os.PathLike[str] | None
-    reward: Any
-    kwargs: Mapping[str, Any] | str | Sequence[Mapping[str, Any] | str] | None
-    weight: float | Sequence[float] | None
-    reward_sees: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
-    completions: Literal["text", "messages"] | None
-    environment_weight: float | None
-    timeout: float | None
-    reward_workers: int | None
+class Score(_Scoring, total=False):
     output: str | os.PathLike[str] | None
 
 
-class Convert(TypedDict, total=False):
+class Convert(_Model, total=False):
     precision: str | os.PathLike[str] | None
     tokenizer: str | os.PathLike[str] | None
     lora: str | os.PathLike[str] | None
     original: str | os.PathLike[str] | None
-    base_model: str | os.PathLike[str] | None
-    expert_lora_layout: Literal["rank_major", "grouped_by_expert"] | None
-    chat_template: str | os.PathLike[str] | None
-    rounding: Literal["stochastic", "nearest"] | None
     all_stop_strings: bool | None
     with_prompt: bool | None

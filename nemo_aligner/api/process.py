@@ -1,27 +1,28 @@
-"""Runs a command in a child process: relays its output and the stop button, and turns its end into an exception."""
+"""Runs a command in a child process: relays its output and the stop button, and turns its outcome into an exception."""
 
-import collections
+import codecs
 import contextlib
-import json
 import os
-import re
+import selectors
 import signal
 import subprocess
 import sys
+import tempfile
+import threading
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType
+from typing import Any
 
 from nemo_aligner.api import child
-from nemo_aligner.api.keywords import in_keywords
+from nemo_aligner.api.modules import search_path
+from nemo_aligner.caller import Caller
 from nemo_aligner.errors import PAUSED, CommandFailed, ConfigError, OutputDisplaced
 from nemo_aligner.launch.launcher import started_layout
-from nemo_aligner.workers.failure import SENDS_TRACEBACKS, TRACEBACK, code_key
+from nemo_aligner.workers.failure import code_key
 from nemo_aligner.workers.process import environment_outside_the_job
 
-_ERROR = "error: "
-_PICKLED = re.compile(r"[^\s'=]*_from_python/\w+\.pickle:")  # precedes a function's name
-_RESPONSES = re.compile(r"[^\s'=]*_from_python/(responses)_\w+\.(jsonl|parquet)")  # the file of a table that is scored
+_POLL_S, _CHUNK_BYTES, _LAST_CHARACTERS = 0.1, 1 << 20, 3000
 _KINDS = {kind.exit_code: kind for kind in (ConfigError, CommandFailed, OutputDisplaced)}
 # A notebook sets these for its ! commands, which have a terminal and are killed by its stop button.
 _NOT_PASSED_ON = ("JPY_PARENT_PID", "FORCE_COLOR", "CLICOLOR_FORCE", "NODE_RANK")
@@ -31,10 +32,12 @@ class UserTraceback(Exception):
     """The traceback of an error that the user's function raised in its worker process."""
 
 
-def run_command(arguments: Sequence[str], codes: Iterable[CodeType] = ()) -> bool:
+def run_command(arguments: Sequence[str], codes: Iterable[CodeType], views: Mapping[str, str]) -> bool:
     """Run `megatron-rs` with these arguments, and return whether it finished; False means that it paused.
 
-    `codes` are those of the functions that the job has as pickles; they name the files in a traceback.
+    Args:
+        codes: those of the functions that the job has as pickles; they name the files in a traceback.
+        views: as in `Caller`.
 
     Raises:
         ConfigError: with the command's message. It is a `CommandFailed` if the job had begun.
@@ -43,70 +46,81 @@ def run_command(arguments: Sequence[str], codes: Iterable[CodeType] = ()) -> boo
     if started_layout() not in (None, (1, 1)):
         raise ConfigError("under torchrun or srun, each rank would start a job of its own; run `megatron-rs` there")
     variables = {name: value for name, value in environment_outside_the_job().items() if name not in _NOT_PASSED_ON}
-    variables |= {"TTY_COMPATIBLE": "0", "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8", SENDS_TRACEBACKS: "1"}
-    variables[child.CALLER] = json.dumps([os.getpid(), [os.path.abspath(folder) for folder in sys.path]])
-    # In a session of its own, the job gets each interrupt once, from this process.
-    process = subprocess.Popen(
-        [sys.executable, child.__file__, *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT, env=variables, start_new_session=True, encoding="utf-8", errors="replace",
-    )  # fmt: skip
-    output = _Output(process.stdout or ())
-    with process:
-        try:
-            output.relay()
-            code = process.wait()
-        except KeyboardInterrupt:
-            _signal(process, signal.SIGINT)
-            output.relay()
-            process.wait()
-            raise KeyboardInterrupt("the job has stopped; the same call continues it") from None
-        finally:
-            _signal(process, signal.SIGKILL)
-    if code not in (0, PAUSED):
-        raise _KINDS.get(code, CommandFailed)(output.problem(code)) from output.cause(codes)
-    return code == 0
+    variables |= {"TTY_COMPATIBLE": "0", "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
+    with tempfile.NamedTemporaryFile(prefix="outcome-", suffix=".jsonl") as outcome:
+        caller = Caller(os.getpid(), search_path(), outcome.name, dict(views))
+        job = _Job([sys.executable, child.__file__, *arguments], variables | caller.as_variables())
+        with contextlib.closing(job):
+            try:
+                code = job.wait()
+            except KeyboardInterrupt:
+                job.signal(signal.SIGINT)
+                job.wait()
+                raise KeyboardInterrupt("the job has stopped; the same call continues it") from None
+        reported = caller.reported()
+    if code in (0, PAUSED):
+        return code == 0
+    problem = reported["error"] if code > 0 and "error" in reported else job.how_it_ended(code)
+    raise _KINDS.get(code, CommandFailed)(problem) from _cause(reported, codes)
 
 
-def _signal(process: subprocess.Popen, signum: int) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        os.killpg(process.pid, signum)
+class _Job:
+    """A job's process, in a session of its own, so that it gets each interrupt once, from this process."""
 
+    def __init__(self, command: Sequence[str], variables: Mapping[str, str]):
+        self._process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables,
+            start_new_session=True, bufsize=0,
+        )  # fmt: skip
+        self._output: Any = self._process.stdout
+        self._decoder, self._last = codecs.getincrementaldecoder("utf-8")("replace"), ""
 
-class _Output:
-    """Prints a job's lines, and remembers those that explain a failure."""
+    def wait(self) -> int:
+        """Print the job's output until its process ends, and return the exit code.
 
-    def __init__(self, lines: Iterable[str]):
-        self._lines, self._last = lines, collections.deque[str](maxlen=30)
-        self._raised: list | None = None
+        The end of the output would not do, because a program that a reward has started can keep the pipe open.
+        """
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._output, selectors.EVENT_READ)
+            while True:
+                code = self._process.poll()
+                if selector.select(_POLL_S if code is None else 0):
+                    if not (chunk := self._output.read(_CHUNK_BYTES)):
+                        return self._process.wait()
+                    print(text := self._decoder.decode(chunk), end="", flush=True)
+                    self._last = (self._last + text)[-_LAST_CHARACTERS:]
+                if code is not None:
+                    return code
 
-    def relay(self) -> None:
-        """Print the lines until the job closes its output. Errors, warnings and advice name keywords, not flags."""
-        for line in self._lines:
-            line, has_traceback, sent = line.partition(TRACEBACK)
-            if has_traceback:
-                with contextlib.suppress(ValueError):  # another process has written into this line
-                    self._raised = json.loads(sent)
-            line = _RESPONSES.sub(r"\1", _PICKLED.sub("", line))
-            line = in_keywords(line) if line.startswith((_ERROR, "warning: ", "next  ")) else line
-            self._last.append(line)
-            print(line, end="", flush=True)
+    def signal(self, signum: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signum)
 
-    def problem(self, code: int) -> str:
-        """Return the job's error message, or else how it ended, with its last lines."""
-        if code > 0 and (line := self._error_line()):
-            return line
+    def close(self) -> None:
+        """Kill what is left of the job. Later output is discarded, so that a reward's server can still write it."""
+        self.signal(signal.SIGKILL)
+        self._process.wait()
+        threading.Thread(target=self._discard_output, daemon=True).start()
+
+    def _discard_output(self) -> None:
+        with self._output:
+            while self._output.read(_CHUNK_BYTES):
+                pass
+
+    def how_it_ended(self, code: int) -> str:
+        """Return the message for a job that has reported no error."""
         if code == -signal.SIGKILL:
             return "the job was killed, perhaps because the machine ran out of memory; the same call continues it"
-        return f"the job ended with exit code {code}, after these lines:\n{''.join(self._last)}"
+        return f"the job ended with exit code {code}, after this output:\n{self._last}"
 
-    def cause(self, codes: Iterable[CodeType]) -> UserTraceback | None:
-        """Return the traceback of the user's error that the job's message names, with the code of cells."""
-        if self._raised is None or f"raised {self._raised[0]}" not in self._error_line():
-            return None
-        _, frames, message = self._raised
-        files = {code_key(code): code.co_filename for code in codes}
-        lines = traceback.format_list([traceback.FrameSummary(files.get(key, x), *rest) for x, *rest, key in frames])
-        return UserTraceback("".join(["\nTraceback (most recent call last):\n", *lines, message]))
 
-    def _error_line(self) -> str:
-        return next((x.removeprefix(_ERROR).strip() for x in reversed(self._last) if x.startswith(_ERROR)), "")
+def _cause(reported: Mapping[str, Any], codes: Iterable[CodeType]) -> UserTraceback | None:
+    """Return the traceback of the user's error that the job's message names, with the code of cells."""
+    if "traceback" not in reported:
+        return None
+    kind, frames, message = reported["traceback"]
+    if f"raised {kind}" not in reported.get("error", ""):
+        return None
+    files = {code_key(code): code.co_filename for code in codes}
+    lines = traceback.format_list([traceback.FrameSummary(files.get(key, x), *rest) for x, *rest, key in frames])
+    return UserTraceback("".join(["\nTraceback (most recent call last):\n", *lines, message]))

@@ -77,14 +77,14 @@ def _check_installation(
     from nemo_aligner.errors import ConfigError
     from nemo_aligner.launch.launcher import is_first_process, prepare_launch
     from nemo_aligner.launch.quiet_terminal import show_warnings
-    from nemo_aligner.terminal import console
+    from nemo_aligner.terminal import console, show_error
 
     show_warnings()
     with contextlib.suppress(ConfigError):  # a command that needs all ranks reports it
         prepare_launch(is_training=context.invoked_subcommand == "train")
     console.quiet = not is_first_process()  # or every rank would print its progress lines
     if context.invoked_subcommand != "install-megatron" and not is_installed():
-        typer.echo(f"error: {MISSING}", err=True)
+        show_error(MISSING)
         raise typer.Exit(2)
 
 

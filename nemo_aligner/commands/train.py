@@ -68,13 +68,9 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if is_first_process():
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
+        stored.check_inputs(folder.earlier_inputs(), inputs)
         if folder.output is not None and not folder.export_options.with_prompt:
             warn_of_removal(folder.output)
-        for name in folder.changed_inputs(inputs):
-            log.warning(
-                f"{name} has changed, by an edit or an upgrade; the steps so far used its old version, so earlier "
-                "validation scores may not be comparable with new ones"
-            )
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best):
         trained = load_checkpoint_model_config(str(folder.archive))

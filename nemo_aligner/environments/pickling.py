@@ -1,35 +1,159 @@
-"""Pickles a function or class that a program has defined, so that another process can use it."""
+"""Pickles the functions and classes that a program has defined, so that they work in another process as from a file."""
 
+import builtins
 import contextlib
+import functools
 import inspect
 import io
-from collections.abc import Mapping
-from types import CodeType
+import multiprocessing
+import pickle
+import random
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, get_type_hints
 
 import cloudpickle
 
+_CACHED = type(functools.cache(len))
+
+
+def pickled_together(given: Sequence[object], codes: list[CodeType] | None = None) -> list[bytes]:
+    """Return a pickle of each reward, tool, environment or dict of environments, with the variables that it uses.
+
+    In a process that loads several of these pickles, the objects share their variables as they do here. Their code
+    objects are appended to `codes`.
+    """
+    for each in given:
+        for factory in each.values() if isinstance(each, Mapping) else [each]:
+            _resolve_annotations(getattr(factory, "func", factory))
+    pickler = _Pickler(file := io.BytesIO())
+    pickler.dump(list(given))
+    while pickler.pending:  # the pickler's memo keeps the identity of objects across dumps
+        pickler.dump({(name := pickler.pending.pop()): pickler.main[name]})
+    if codes is not None:
+        codes += pickler.codes
+    evaluates = any(name in code.co_names for code in pickler.codes for name in ("eval", "exec"))
+    imports = tuple(_imports_of(pickler.main).items()) if evaluates else ()
+    return [pickle.dumps(_Member(file.getvalue(), imports, index)) for index in range(len(given))]
+
+
+def load_member(content: bytes, imports: tuple[tuple[str, bytes], ...], index: int) -> Any:
+    """Return one of the objects that were pickled together. Stored pickles name this function, so it cannot move."""
+    return _loaded(content, imports)[index]
+
+
+def cached_function(function: FunctionType, parameters: dict[str, Any]) -> Any:
+    """Return `function` with an empty `lru_cache`. Stored pickles name this function, so it cannot move."""
+    return functools.lru_cache(**parameters)(function)
+
+
+class _Member:
+    def __init__(self, *arguments: object):
+        self._arguments = arguments
+
+    def __reduce__(self) -> tuple:
+        return load_member, self._arguments
+
 
 class _Pickler(cloudpickle.Pickler):
-    def __init__(self, file: io.BytesIO, codes: list[CodeType]):
+    """Also collects the code objects, and the names of the main program that the other process must define.
+
+    Libraries look these names up in `__main__`: a process pool to send a function, and pydantic to resolve a type that
+    is given as text.
+    """
+
+    def __init__(self, file: io.BytesIO):
         super().__init__(file)
-        self._codes = codes
+        self.main, self.codes, self.pending = vars(sys.modules["__main__"]), list[CodeType](), list[str]()
+        self._names = set[str]()
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, CodeType):
-            self._codes.append(value)
+        kind = type(value)
+        if kind is CodeType:
+            self.codes.append(value)
+        elif (kind in (FunctionType, _CACHED) or issubclass(kind, type)) and value.__module__ == "__main__":
+            self._define(value)
+        if issubclass(kind, type) and vars(value).get("__pydantic_complete__") is False and not _is_importable(value):
+            _resolve_forward_references(value)
+        if kind is _CACHED and not _is_importable(value):
+            return cached_function, (value.__wrapped__, value.cache_parameters()), vars(value)
+        if kind is functools.cached_property:  # before Python 3.12, it holds a lock
+            return kind, (value.func,), {"attrname": value.attrname}
+        # `from random import choice` must use the generator that each episode seeds, and not a copy of it.
+        for module, name in ((random, "_inst"), (sys.modules.get("numpy.random.mtrand"), "_rand")):
+            if module is not None and value is getattr(module, name):
+                return getattr, (module, name)
         return super().reducer_override(value)
 
+    def _define(self, value: Any) -> None:
+        names = [name] if self.main.get(name := getattr(value, "__name__", "")) is value else []
+        if inspect.isclass(value):
+            with contextlib.suppress(NameError):  # from Python 3.14 on, this evaluates the annotations
+                words = re.findall(r"\w+", repr([*inspect.get_annotations(value).values()]))
+                names += [word for word in words if _is_type_or_module(self.main.get(word))]
+        self.pending += [name for name in dict.fromkeys(names) if name not in self._names]
+        self._names.update(names)
 
-def pickled(given: object, codes: list[CodeType] | None = None) -> bytes:
-    """Return the pickle of a reward, a tool, an environment or a dict of environments, with the variables it uses.
 
-    The code objects in it are appended to `codes`.
-    """
-    for factory in given.values() if isinstance(given, Mapping) else [given]:
-        _resolve_annotations(getattr(factory, "func", factory))
-    _Pickler(file := io.BytesIO(), [] if codes is None else codes).dump(given)
-    return file.getvalue()
+class _Builtins(dict):
+    """The built-in names, and the imports of the calling program, each of which is loaded when `eval` needs it."""
+
+    def __init__(self, imports: Mapping[str, bytes]):
+        super().__init__(vars(builtins))
+        self._imports = imports
+
+    def __missing__(self, name: str) -> Any:
+        return pickle.loads(self._imports[name])
+
+
+@functools.cache
+def _loaded(content: bytes, imports: tuple[tuple[str, bytes], ...]) -> list:
+    unpickler = pickle.Unpickler(file := io.BytesIO(content))
+    given, definitions = unpickler.load(), dict[str, Any]()
+    while file.tell() < len(content):
+        definitions |= unpickler.load()
+    vars(sys.modules["__main__"]).update(definitions)
+    if multiprocessing.get_start_method(allow_none=True) is None and sys.version_info >= (3, 14):
+        multiprocessing.set_start_method("fork")  # a new interpreter would lack these definitions
+    if imports:
+        members = [member for each in definitions.values() if inspect.isclass(each) for member in vars(each).values()]
+        for function in [*given, *definitions.values(), *members]:
+            if inspect.isfunction(function) and function.__globals__.get("__name__") == "__main__":
+                function.__globals__["__builtins__"] = _Builtins(dict(imports))
+    return given
+
+
+def _imports_of(main: Mapping[str, Any]) -> dict[str, bytes]:
+    """Return the pickles of the main program's modules, imported functions and classes, and numbers, by name."""
+    imports = {}
+    for name, value in main.items():
+        if not name.startswith("_") and (isinstance(value, ModuleType | int | float) or _is_importable(value)):
+            with contextlib.suppress(Exception):  # the code may never use it
+                imports[name] = cloudpickle.dumps(value)
+    return imports
+
+
+def _is_importable(value: Any) -> bool:
+    if not (inspect.isroutine(value) or inspect.isclass(value) or type(value) is _CACHED):
+        return False
+    module = getattr(value, "__module__", None) or "__main__"
+    return module != "__main__" and getattr(sys.modules.get(module), getattr(value, "__name__", ""), None) is value
+
+
+def _is_type_or_module(value: object) -> bool:
+    return isinstance(value, type | ModuleType) or type(value).__module__ in ("typing", "types", "typing_extensions")
+
+
+def _resolve_forward_references(model: Any) -> None:
+    """Complete a pydantic model or dataclass, as its first use would. A copy of an incomplete one never works."""
+    import pydantic.dataclasses
+
+    if hasattr(model, "model_rebuild"):
+        model.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
+    else:
+        pydantic.dataclasses.rebuild_dataclass(model, raise_errors=False, _parent_namespace_depth=0)
 
 
 def _resolve_annotations(given: object) -> None:
@@ -37,7 +161,7 @@ def _resolve_annotations(given: object) -> None:
 
     This must precede pickling, because the names in such strings are not pickled with a function.
     """
-    for each in vars(given).values() if inspect.isclass(given) else [given]:
+    for each in vars(given).values() if inspect.isclass(given) else [getattr(given, "__func__", given)]:
         if inspect.isfunction(each):
             with contextlib.suppress(Exception):  # the worker reports it, with the tool's name
                 each.__annotations__ = get_type_hints(each, include_extras=True)

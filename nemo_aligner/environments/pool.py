@@ -12,7 +12,7 @@ from typing import Any
 
 from nemo_aligner.chat.messages import Call
 from nemo_aligner.environments.mcp_tools import is_mcp
-from nemo_aligner.environments.pickling import pickled
+from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.environments.worker import EnvironmentService
 from nemo_aligner.errors import ConfigError
@@ -86,7 +86,7 @@ class EnvironmentPool(Environments):
     def _load(self, timeout_s: float) -> None:
         self._template = self._workers.spawn(_ONE_THREAD)
         loaded = self._workers.call(self._template, "load", timeout_s=timeout_s)
-        names, self.description = self._checked(loaded, "importing it")
+        names, self.description, self.revisions = self._checked(loaded, "importing it")
         self._descriptions = {}
         for name in names:
             worker = self._free_slot(name).worker
@@ -299,7 +299,7 @@ def pool_of(settings: EnvironmentSettings) -> EnvironmentPool | None:
     if not settings.is_in_use:
         return None
     environment = Source(KEY, settings.target) if settings.target else None
-    return EnvironmentPool(environment, _functions(unprotected(settings.tools) or ()), settings)
+    return EnvironmentPool(environment, _functions(unprotected(settings.tools) or (), iter(())), settings)
 
 
 def with_tools(
@@ -312,9 +312,11 @@ def with_tools(
     Raises:
         ConfigError: if the environment or a tool cannot be found or used.
     """
-    source = None if environment is None else _source(environment, "target")
     tools = [tools] if isinstance(tools, str) or callable(tools) else tools
-    return EnvironmentPool(source, _functions(tools), EnvironmentSettings.of(settings, KEY))
+    objects = [each for each in (environment, *tools) if each is not None and not isinstance(each, str)]
+    pickles = iter(pickled_together(objects))
+    source = None if environment is None else _source(environment, "target", pickles)
+    return EnvironmentPool(source, _functions(tools, pickles), EnvironmentSettings.of(settings, KEY))
 
 
 @contextlib.contextmanager
@@ -336,18 +338,19 @@ def having_tools(
         pool.close()
 
 
-def _functions(tools: Sequence[Callable | str]) -> list[Source]:
+def _functions(tools: Sequence[Callable | str], pickles: Iterator[bytes]) -> list[Source]:
     """Return a `Source` for each tool. An entry such as "file.py:one,two" names several functions of one file."""
     sources = []
     for tool in tools:
         path, is_file, names = tool.rpartition(":") if isinstance(tool, str) and not is_mcp(tool) else ("", "", "")
         several = [f"{path}{is_file}{name.strip()}" for name in names.split(",")] if is_file else [tool]
-        sources += [_source(each, "tools") for each in several]
+        sources += [_source(each, "tools", pickles) for each in several]
     return sources
 
 
-def _source(given: Factory | str, setting: str) -> Source:
+def _source(given: Factory | str, setting: str, pickles: Iterator[bytes]) -> Source:
+    """Return the `Source` of a name, or that of an object, which takes the next of `pickles`."""
     if isinstance(given, str):
         return Source(KEY, given, setting)
     name = getattr(given, "__qualname__", type(given).__name__)
-    return Source(KEY, name, setting, pickled(given))
+    return Source(KEY, name, setting, next(pickles))

@@ -21,7 +21,7 @@ from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.rewards.environments.attribute_use import methods_calling
 from nemo_aligner.rewards.environments.live import EnvironmentServer
 from nemo_aligner.rewards.environments.state import EnvironmentState
-from nemo_aligner.rewards.find_function import Source, digest_of_files, find_named
+from nemo_aligner.rewards.find_function import Revision, Source, digest_of_files, find_named, revision_of
 from nemo_aligner.rewards.functions.call import wait_for
 from nemo_aligner.workers.failure import Failure, describe, location
 from nemo_aligner.workers.retry import retry
@@ -68,12 +68,13 @@ class EnvironmentService(Service):
 
     # In the template process
 
-    def load(self) -> tuple[list[str | None], str]:
-        """Import the user's environments and tools, and return the environments' names and a fingerprint of the code.
+    def load(self) -> tuple[list[str | None], str, list[Revision]]:
+        """Import the environments and tools; return the environments' names, and the code's description and revisions.
 
         The names are [None] unless the user has given a dict of environments. MCP servers are asked for their tools.
         """
         fingerprints = [] if self._source is None else [self._load_factories(self._source)]
+        revisions = [] if self._source is None else [revision_of(self._source, self._factories, has_schema=True)]
         for source in self._tool_sources:
             if is_mcp(source.target):
                 self._mcp_servers.append(server := McpServer(source))
@@ -83,6 +84,7 @@ class EnvironmentService(Service):
                 function = find_named(source, "function")
                 tools = [function_tool(source, function)]
                 fingerprints.append(f"{source.target} {digest_of_files(source, function)}")
+                revisions.append(revision_of(source, function, has_schema=True))
             self._standalone = _merged(source, [*self._standalone.values(), *tools])
         torch = sys.modules.get("torch")
         if torch is not None and torch.cuda.is_initialized():
@@ -90,7 +92,7 @@ class EnvironmentService(Service):
             raise source.error("uses the GPU when it is imported", "use it in `__init__`, `reset` or a tool instead")
         warm_up()
         gc.freeze()  # or each fork's garbage collector would copy the pages that it shares with this process
-        return list(self._factories) or [None], " ".join(fingerprints)
+        return list(self._factories) or [None], " ".join(fingerprints), list(filter(None, revisions))
 
     def _load_factories(self, source: Source) -> str:
         target = find_named(source, "class")

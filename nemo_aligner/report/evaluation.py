@@ -13,6 +13,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from nemo_aligner.labels import LabelSet
+from nemo_aligner.log import Verbatim
 from nemo_aligner.report.chats import question_of
 from nemo_aligner.report.confusion import MODELS_SIDE_BY_SIDE, labels_in_words
 from nemo_aligner.report.run_files import rollout_table, texts_of, with_labels
@@ -130,9 +131,10 @@ def typical_examples(heldout: pd.DataFrame) -> Iterator[str]:
     for prompt in (ranked[(2 * number + 1) * len(ranked) // (2 * num_shown)] for number in range(num_shown)):
         rows = pd.concat([of[of.prompt == prompt] for of in (before, after)])
         texts = list(texts_of(rows))
-        yield f"example    {_short(question_of(texts[0][0]))}"
+        yield Verbatim(f"example    {_short(question_of(texts[0][0]))}")
         for name, reward, (_, response, *_) in zip(("before", "after"), rows.reward, texts, strict=True):
-            yield f"  {name:9}{_short(response)}   {'unscored' if pd.isna(reward) else f'reward {reward:.3g}'}"
+            score = "unscored" if pd.isna(reward) else f"reward {reward:.3g}"
+            yield Verbatim(f"  {name:9}{_short(response)}   {score}")
 
 
 def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame, num_examples: int) -> Iterator[str]:

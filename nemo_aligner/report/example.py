@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from nemo_aligner.log import Verbatim
 from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.words import counted, shortened
 
@@ -51,7 +52,7 @@ class Example:
             ends = turns[:1] + turns[1:][-1:]
             texts = " and ".join(_quoted(each, _NUM_FIRST) for each in ends)
             lines.append(f"loss on    {'' if with_prompt else 'responses such as '}{texts} ({count})")
-        return lines
+        return list(map(Verbatim, lines))
 
     def save(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)

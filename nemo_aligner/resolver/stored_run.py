@@ -4,7 +4,8 @@ Another model, dataset or reward makes it another run. Other changes apply to th
 if no steps remain.
 """
 
-from collections.abc import Callable, Mapping
+import json
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,12 +34,14 @@ from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE, VALIDATIONS, read_rollouts
 from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
+from nemo_aligner.rewards.find_function import Revision
 from nemo_aligner.rewards.names import short_name
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import show
 from nemo_aligner.words import counted
 
+_TOOLS, _REVISIONS = "the code of the tools", "revisions"  # keys of a run's inputs
 _WEIGHT, _EVERY_TURN = "model.rs.reward.weight", "model.data.every_turn"
 KIND_OF_RUN = (
     "model.data.data_impl", "model.data.data_prefix", _EVERY_TURN, "model.rs.reward.target", _WEIGHT,
@@ -81,10 +84,19 @@ def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[
         f"the file {path}": RecordFile(path, data.encoding, data.delimiter).fingerprint
         for path in (*request.data.trained, *request.data.validation)
     }
-    functions = {each.target: user_code.function(each).signature for each in sources if each.target}
-    inputs |= {f"the code of {short_name(target)}": each.code_digest for target, each in functions.items()}
-    tools = user_code.tools(scoring)
-    return inputs | ({} if tools is None else {"the code of the tools": tools.description})
+    functions = {f"the code of {short_name(x.target)}": user_code.function(x).signature for x in sources if x.target}
+    inputs |= {name: function.code_digest for name, function in functions.items()}
+    revisions = {name: [function.revision] for name, function in functions.items() if function.revision}
+    if (tools := user_code.tools(scoring)) is not None:
+        inputs[_TOOLS] = tools.description
+        revisions |= {_TOOLS: tools.revisions} if tools.revisions else {}
+    return inputs | ({_REVISIONS: revisions} if revisions else {})
+
+
+def _is_revised(before: Sequence[Sequence[str]], now: Sequence[Revision]) -> bool:
+    """Return whether any of the functions has both other files and another fingerprint than it had."""
+    pairs = zip((Revision(*each) for each in before), now, strict=False)
+    return any(old.files != new.files and old.fingerprint != new.fingerprint for old, new in pairs)
 
 
 class StoredRun:
@@ -110,6 +122,7 @@ class StoredRun:
         has_ended = bool(state) and (self._has_all_steps or state["epoch"] >= loop.max_epochs)
         self._has_stopped_early = not has_ended and self._num_rs_steps > 0 and self._meets_stop_condition()
         has_ended |= self._has_stopped_early
+        self._has_ended = has_ended
         self.has_work_left = self.has_validation_left or not has_ended
 
     def check(self, request: TrainRequest, writes_output: Callable[[], bool], only_warns: bool = False) -> None:
@@ -138,6 +151,37 @@ class StoredRun:
             if not only_warns:
                 raise
             log.warning(str(error))
+
+    def check_inputs(self, earlier: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
+        """Warn of data and code that have changed since the run's newest weights, whose inputs were `earlier`.
+
+        Both are results of `inputs_of`. An input that was not recorded counts as unchanged.
+
+        Raises:
+            ConfigError: if a Python program has changed a function of a run that has no step left.
+        """
+        before, now = earlier.get(_REVISIONS, {}), inputs.get(_REVISIONS, {})
+        for name, value in json.loads(json.dumps(inputs)).items():
+            has_revisions = name in before and name in now
+            is_changed = _is_revised(before[name], now[name]) if has_revisions else earlier.get(name, value) != value
+            if name == _REVISIONS or not is_changed:
+                continue
+            if self._has_ended and has_revisions:
+                raise ConfigError(
+                    f"{name} has changed, or a value that it uses, but {self._folder} holds a finished run, which was "
+                    f"trained with its old version; give another --run to train with the new one; {self._more} "
+                    "continues this run with it"
+                )
+            effect = (
+                "the steps so far used its old version, so earlier validation scores may not be comparable with new "
+                "ones"
+            )
+            if self._has_ended:
+                effect = (
+                    "the run is finished, so nothing was trained with it, and the model and the scores are those of "
+                    "the old version; give another --run to train with the new one"
+                )
+            log.warning(f"{name} has changed, by an edit or an upgrade; {effect}")
 
     def _check_length(self, given: Draft, writes_output: Callable[[], bool]) -> None:
         loop = self._cfg.trainer.rs

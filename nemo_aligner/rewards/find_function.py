@@ -10,17 +10,29 @@ import os
 import pickle
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
+from nemo_aligner.caller import current_caller
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.rewards.reach import Reach, is_users_file
 
 GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
 PICKLE = ".pickle"  # ends the file of a function that `nemo_aligner.train` has written
+
+
+class Revision(NamedTuple):
+    """Identifies a version of the user's code. It has changed only if both fields differ.
+
+    Files change with a comment or a moved line, and a fingerprint with a value such as the time of the import.
+    """
+
+    files: str
+    fingerprint: str
 
 
 @dataclass(frozen=True)
@@ -114,11 +126,42 @@ def is_grader_class(value: object) -> bool:
 
 
 def digest_of_files(source: Source, function: Callable) -> str | None:
-    """SHA-256 of the function's file and of the user's modules that it imports; None for a built-in or an object."""
-    if source.content is not None:
-        return hashlib.sha256(source.content).hexdigest()
-    files = files_of(source, function)
-    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest() if files else None
+    """Return the SHA-256 of the function's file or pickle and of the user's modules that it uses; None without any."""
+    files = files_of(source, function) if source.content is None else files_of_pickle(source)
+    contents = [source.content or b"", *(path.read_bytes() for path in files)]
+    return hashlib.sha256(b"".join(contents)).hexdigest() if source.content or files else None
+
+
+def revision_of(source: Source, code: Any, has_schema: bool = False) -> Revision | None:
+    """Return the `Revision` of the user's function or class, if a Python program has started this job.
+
+    An installed function has none. With `has_schema`, as for a tool, docstrings and annotations count too.
+    """
+    if current_caller() is None:
+        return None
+    reach = reach_of_pickle(source) if source.content and not has_schema else Reach.of(code, has_schema)
+    module = sys.modules.get(source.target.rpartition(".")[0])  # of a dotted name
+    named = files_of_target(source) if module is None else [Path(str(getattr(module, "__file__", None)))]
+    files = _with_imports(source, {*reach.files, *(file for file in named if is_users_file(str(file)))})
+    if not (files or source.content):
+        return None
+    contents = [source.content or b"", repr(getattr(code, "reward_sees", None)).encode(), *map(Path.read_bytes, files)]
+    return Revision(hashlib.sha256(b"".join(contents)).hexdigest(), reach.fingerprint)
+
+
+@functools.cache
+def reach_of_pickle(source: Source) -> Reach:
+    """Return what a pickled function uses. It stands in for the source file that such a function lacks."""
+    return Reach.of(find_named(source, "function"))
+
+
+def files_of_pickle(source: Source) -> list[Path]:
+    """Return the user's modules that a pickled function uses, and those that they import."""
+    return _with_imports(source, reach_of_pickle(source).files)
+
+
+def _with_imports(source: Source, files: Iterable[Path]) -> list[Path]:
+    return sorted({each for file in files for each in _with_own_modules(source, file)})
 
 
 def files_of(source: Source, function: Callable) -> list[Path]:
@@ -143,7 +186,10 @@ def files_of_target(source: Source) -> list[Path]:
 
 
 def _with_own_modules(source: Source, file: Path) -> list[Path]:
-    own = _own_modules(source.folder, _imported_modules(file)).values()
+    folders = [source.folder]
+    if is_users_file(str(file)):  # it may have been imported from another folder than the working directory
+        folders += [folder for folder in file.parents if not (folder / "__init__.py").is_file()][:1]
+    own = [module for folder in folders for module in _own_modules(folder, _imported_modules(file)).values()]
     packages = [path for module in own if module.name == "__init__.py" for path in module.parent.rglob("*.py")]
     return sorted({file, *own, *packages})
 

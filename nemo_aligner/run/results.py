@@ -1,9 +1,5 @@
 """Prints the summary with which a run ends: its results, its files, and what to do next."""
 
-import os
-import shlex
-import shutil
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +11,7 @@ from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import step_of_archive
+from nemo_aligner.command_advice import advised_command
 from nemo_aligner.configuration.command_line import read_config_file
 from nemo_aligner.configuration.flags import SFT_STEPS
 from nemo_aligner.configuration.settings import RunSettings
@@ -58,7 +55,7 @@ def show_results(
     best = best_in_words(log_dir, heldout, num_sft_steps)
     losses = read_losses(log_dir / "rollouts")
     last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
-    export = [] if output is None else ["--output", str(output), *["--with-prompt"] * with_prompt]
+    export = {"output": output, "with_prompt": with_prompt}
     for paragraph in (
         [*typical_examples(heldout)],
         [
@@ -93,7 +90,7 @@ def _advice(
     settings: RunSettings,
     log_dir: Path,
     trainer: RSTrainer,
-    export: list[str],
+    export: dict[str, Any],
     heldout: pd.DataFrame,
     losses: pd.Series,
 ) -> Iterator[str]:
@@ -172,15 +169,14 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
 
     `model` is the run's archive, or its folder, which stands for the best checkpoint.
     """
-    arguments: list[object] = [model]
+    options: dict[str, Any] = {}
     if model != log_dir and has_adapters(settings.model):
-        arguments = [settings.pretrained_checkpoint.restore_from_path, "--lora", model]
-    arguments.append(log_dir / "hugging_face")
+        model, options["lora"] = Path(str(settings.pretrained_checkpoint.restore_from_path)), model
     if value_at(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
-        arguments += ["--original", value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"]
+        options["original"] = value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"
     elif is_bf16(settings.trainer.precision):
-        arguments += ["--precision", "bf16"]
-    return shlex.join([*_command(), "convert", *map(str, arguments)])
+        options["precision"] = "bf16"
+    return advised_command("convert", model, log_dir / "hugging_face", **options)
 
 
 def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) -> str | None:
@@ -196,14 +192,15 @@ def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) 
         return None
     model = value_at(read_config_file(file), "pretrained_checkpoint.restore_from_path")
     is_whole_model = output is not None and not (output.suffix == ".nemo" and has_adapters(settings.model))
-    arguments = [model, output if is_whole_model else log_dir, "--config", file, "--prompts", "TEST_FILE"]
-    arguments += ["-n", rs.num_rollouts_per_prompt] if any(map(is_majority_vote, targets)) else []
-    arguments += ["--temperature", 0] if is_only_label(targets) else []  # its clients want the most likely label
-    return shlex.join([*_command(), "evaluate", *map(str, arguments)])
+    return advised_command(
+        "evaluate", model, output if is_whole_model else log_dir, config=file, prompts="TEST_FILE",
+        n=rs.num_rollouts_per_prompt if any(map(is_majority_vote, targets)) else None,
+        temperature=0 if is_only_label(targets) else None,  # its clients want the most likely label
+    )  # fmt: skip
 
 
 def _how_to_continue(
-    settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: list[str], adds_sft: bool = False
+    settings: RunSettings, trainer: RSTrainer, log_dir: Path, export: dict[str, Any], adds_sft: bool = False
 ) -> str:
     """Return a command, or advice in words, with which the user continues the run for as many steps again.
 
@@ -213,19 +210,11 @@ def _how_to_continue(
     file, num_steps = saved_settings(log_dir), 2 * (trainer.step - trainer.num_sft_steps)
     if not (settings.exp_manager.resume_if_exists and getattr(trainer.ckpt_callback, "save_last", False)):
         return "a longer run would start over: resuming needs exp_manager's resume_if_exists and save_last"
-    longer_warm_up = f"{SFT_STEPS}={trainer.step + trainer.num_sft_steps}"
+    num_sft_steps = trainer.step + trainer.num_sft_steps
     if file is None:
         limits = "" if trainer.is_limited_by_time else f", trainer.rs.max_steps={num_steps} and enough max_epochs"
-        limits = f", {longer_warm_up} and enough max_epochs" if adds_sft else limits
+        limits = f", {SFT_STEPS}={num_sft_steps} and enough max_epochs" if adds_sft else limits
         return f"run the training script with exp_manager.explicit_log_dir={log_dir}{limits}"
-    limit = [] if trainer.is_limited_by_time else ["--max-steps", str(num_steps)]
-    limit = [longer_warm_up] if adds_sft else limit
-    return shlex.join([*_command(), "train", "--config", str(file), *limit, *export])
-
-
-def _command() -> list[str]:
-    """Return how to call `megatron-rs` from this shell: by name if it is on the PATH, and otherwise by a path."""
-    path = Path(sys.executable).with_name("megatron-rs")
-    if shutil.which(path.name):
-        return [path.name]
-    return [min(os.path.relpath(path), str(path), key=len)] if path.exists() else [sys.executable, "-m", "nemo_aligner"]
+    warm_up = {SFT_STEPS: num_sft_steps} if adds_sft else None
+    max_steps = None if trainer.is_limited_by_time or adds_sft else num_steps
+    return advised_command("train", config=file, max_steps=max_steps, settings=warm_up, **export)

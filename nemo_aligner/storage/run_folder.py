@@ -12,7 +12,6 @@ settings become the run's once it has saved weights. Imports neither torch nor N
 
 import contextlib
 import hashlib
-import json
 import os
 import re
 import shutil
@@ -148,14 +147,12 @@ class RunFolder(Claim):
         if self._is_of_0_6:
             self.export_options = replace(self.export_options, all_stop_strings=True)
 
-    def changed_inputs(self, inputs: Mapping[str, object]) -> list[str]:
-        """Return the names of the `inputs` that had other values when the run's newest weights were trained.
+    def earlier_inputs(self) -> dict[str, object]:
+        """Return what identifies the code and the data with which the run's newest weights were trained.
 
-        `inputs` identify the run's code and data. A name without a recorded value counts as unchanged, unless it is a
-        built-in grader whose verdicts 0.12.0 corrected.
+        A built-in grader that a run before 0.12.0 has not recorded gets the version that it had then.
         """
-        earlier = legacy.UNRECORDED_INPUTS | read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
-        return [name for name, value in json.loads(json.dumps(inputs)).items() if earlier.get(name, value) != value]
+        return legacy.UNRECORDED_INPUTS | read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
 
     def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
         """Mark the checks of this launch of the run as passed, and record its `settings` (YAML text) and its `inputs`.

@@ -1,7 +1,5 @@
 """The result of a call into user code that produced no value."""
 
-import json
-import os
 import sysconfig
 import traceback
 import zlib
@@ -10,10 +8,8 @@ from pathlib import Path
 from types import CodeType
 from typing import Literal
 
+from nemo_aligner.caller import report
 from nemo_aligner.errors import one_line
-
-SENDS_TRACEBACKS = "NEMO_ALIGNER_SENDS_TRACEBACKS"  # set for a job that a Python program has started
-TRACEBACK = "\0traceback "  # in its output, precedes the JSON of `send_traceback`
 
 
 @dataclass(frozen=True)
@@ -64,10 +60,8 @@ def code_key(code: CodeType) -> str:
 
 
 def send_traceback(error: BaseException) -> None:
-    """Write the traceback of the user's code to stderr for the Python program that has started the job, if one has."""
-    if SENDS_TRACEBACKS in os.environ:
-        codes = ((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))
-        frames = [(code.co_filename, line, code.co_name, code_key(code)) for code, line in codes]
-        own = [frame for frame in frames if not frame[0].startswith(str(Path(__file__).parents[1]))]
-        sent = json.dumps([type(error).__name__, own, "".join(traceback.format_exception_only(error))])
-        os.write(2, f"{TRACEBACK}{sent}\n".encode())
+    """Report the traceback of the user's code to the Python program that has started the job, if there is one."""
+    codes = ((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))
+    frames = [(code.co_filename, line, code.co_name, code_key(code)) for code, line in codes]
+    own = [frame for frame in frames if not frame[0].startswith(str(Path(__file__).parents[1]))]
+    report("traceback", [type(error).__name__, own, "".join(traceback.format_exception_only(error))])

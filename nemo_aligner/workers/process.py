@@ -14,7 +14,7 @@ from typing import BinaryIO
 from nemo_aligner.new_process import python
 
 _LAST_LINES_S = 1.0  # for printing what an ended process has written
-_OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_", "TORCHELASTIC_")
+_OF_THE_JOB = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR", "MASTER_PORT")
 _LOCAL_RANKS = ("LOCAL_RANK", "SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK")  # the innermost launcher's first
 _FIRST_GPU = "NEMO_ALIGNER_FIRST_GPU"
 _selected_gpu = 0  # by the main thread, when it last started a worker
@@ -77,7 +77,8 @@ def place_on_node() -> int:
 
 def environment_outside_the_job() -> dict[str, str]:
     """Return this process's environment variables, without those of a distributed job, such as `RANK`."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(_OF_THE_JOB)}
+    names = [name for name in os.environ if name not in _OF_THE_JOB and not name.startswith("TORCHELASTIC_")]
+    return {name: os.environ[name] for name in names}
 
 
 def _worker_environment() -> dict[str, str]:

@@ -17,7 +17,8 @@ import pytest
 import nemo_aligner
 from nemo_aligner.api import jobs
 from nemo_aligner.api.inputs import inputs_beside
-from nemo_aligner.api.keywords import in_keywords, keywords_of, override
+from nemo_aligner.api.keywords import keywords_of, override
+from nemo_aligner.api.wording import in_keywords
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.flags import DECLARED
 from nemo_aligner.configuration.stored_code import check_stored_setting
@@ -66,7 +67,7 @@ def test_texts_stay_as_they_are(text, caplog):
 def test_the_command_line(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     lines = []
-    monkeypatch.setattr(jobs, "run_command", lambda arguments, codes: lines.append(arguments))
+    monkeypatch.setattr(jobs, "run_command", lambda arguments, *_: lines.append(arguments))
     options = {
         "learning_rate": np.float32(0.5),
         "lora": True,
@@ -103,6 +104,9 @@ def test_messages_name_keywords_but_keep_commands():
     message = "--keep 2 needs -n 3, --lr 1e-5 or --output; see `megatron-rs convert --lora x` or --run, not --nothing"
     expected = "keep=2 needs n=3, lr=1e-5 or output; see `megatron-rs convert --lora x` or run, not --nothing"
     assert in_keywords(message) == expected
+    message = "give --reward-sees full, --best or --precision bf16, if --precision is --reward math or --run FOLDER"
+    expected = "give reward_sees='full', best=True or precision='bf16', if precision is reward='math' or run=FOLDER"
+    assert in_keywords(message) == expected
     assert in_keywords("as in --columns '{messages: trip}'") == "as in columns='{messages: trip}'"
 
 
@@ -131,7 +135,7 @@ def test_functions_are_found_again_with_their_variables_and_their_tags(inputs):
 def test_no_call_loses_the_inputs_of_a_run(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
-    def job(arguments, codes):
+    def job(arguments, *_):
         if "--seed=0" in arguments:
             raise ConfigError("refused")
         for step in (each for each in arguments if each.startswith("--max-steps")):
@@ -156,7 +160,7 @@ def test_no_call_loses_the_inputs_of_a_run(monkeypatch, tmp_path):
 @pytest.mark.parametrize("output", [None, "scored.jsonl"])
 def test_scores_keep_the_index_and_the_integers_of_a_table(output, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(jobs, "run_command", lambda arguments, codes: output and shutil.copy(arguments[-1], output))
+    monkeypatch.setattr(jobs, "run_command", lambda arguments, *_: output and shutil.copy(arguments[-1], output))
     table = pd.DataFrame({"response": ["a", "b"], "id": pd.array([2**60 + 1, None])}).iloc[::-1]
     pd.testing.assert_frame_equal(nemo_aligner.score(table, reward="math", output=output).table, table)
     with pytest.raises(ConfigError, match="responses has no rows"):
@@ -168,3 +172,22 @@ def test_a_checkpoint_cannot_name_a_pickle(tmp_path, monkeypatch):
     Path("reward.pickle").write_bytes(pickle.dumps(print))
     with pytest.raises(ConfigError, match="can run code"):
         check_stored_setting("model.rs.reward.target", "reward.pickle:print", Path("run/checkpoints/last"))
+
+
+def test_paths_are_expanded_and_results_survive_a_change_of_folder(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(home := tmp_path / "home"))
+    lines = []
+    monkeypatch.setattr(jobs, "run_command", lambda arguments, *_: lines.append(arguments) or True)
+    run = nemo_aligner.train("~/m", prompts=[Path("~/a")], validation="~/b", run="~/runs/a", output=Path("~/trained"))
+    assert (run.folder, run.output) == (home / "runs/a", home / "trained") and "~" not in " ".join(lines[0])
+    rows = nemo_aligner.generate("m", prompts=["~/a question"], output="rows.jsonl")
+    assert rows.path == tmp_path / "rows.jsonl" and nemo_aligner.convert_model("m", "~/x") == home / "x"
+    assert not (tmp_path / "~").exists()
+
+
+def test_a_template_can_be_text_and_a_pickle_is_private(inputs):
+    key, template = "a key", "{% for message in messages %}{{ message.content }}{% endfor %}" * 10
+    names = inputs.as_names({"chat_template": template, "reward": lambda responses: key})
+    assert names["chat_template"].read_text() == template
+    assert Path(names["reward"].rpartition(":")[0]).stat().st_mode & 0o077 == 0

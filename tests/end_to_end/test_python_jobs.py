@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import signal
 import subprocess
@@ -83,6 +84,37 @@ def test_the_stop_button_saves_and_the_same_cell_ends_with_the_commands_weights(
         client.stop_channels()
         manager.shutdown_kernel(now=True)
     assert Path("trained/model.safetensors").read_bytes() == weights_of_command(tiny_hf, "--max-steps", "40")
+
+
+@pytest.mark.slow
+def test_a_finished_run_accepts_a_moved_function_and_rejects_a_changed_one(tiny_hf):
+    def printed_by(program):
+        return subprocess.run(
+            [sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        ).stdout
+
+    first = printed_by(program := call(tiny_hf, max_steps=1))
+    assert "nemo_aligner.evaluate(" in first and not re.search(r" --\w|megatron-rs ", first), first
+    again = printed_by("# moved\n" + program.replace("(responses):\n", '(responses):\n    """Score."""\n'))
+    assert "nothing is left to train" in again and "has changed" not in again, again
+    changed = printed_by(program.replace("% 3", "% 4").replace("'trained'", "'other'"))
+    assert "ConfigError: the code of length has changed" in changed and not Path("other").exists(), changed
+
+
+@pytest.mark.slow
+def test_a_rewards_own_process_and_output_do_not_affect_the_call(monkeypatch, capsys):
+    class WithServer:
+        def __init__(self):
+            print("error: pass --lora")
+            Path("server").write_text(str(subprocess.Popen(["sleep", "300"], start_new_session=True).pid))
+
+        def __call__(self, responses):
+            return [float(os.environ["RANKER_WEIGHT"])] * len(responses)
+
+    monkeypatch.setenv("RANKER_WEIGHT", "3")
+    assert nemo_aligner.score([{"prompt": "a", "response": "b"}], reward=WithServer).table.reward.tolist() == [3]
+    psutil.Process(int(Path("server").read_text())).kill()  # it has outlived the call
+    assert "error: pass --lora" in capsys.readouterr().out
 
 
 @pytest.mark.exhaustive

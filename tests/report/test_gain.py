@@ -52,7 +52,7 @@ def test_a_model_that_only_learned_to_finish_gets_a_warning(tmp_path, one_proces
     trainer = make_trainer()
     monkeypatch.setattr(results, "collapse_of_run", lambda _: [])
     monkeypatch.setattr(results, "reasons_to_continue", lambda *_: ["the reward rose"])
-    advice = list(results._advice(None, tmp_path, trainer, [], heldout, []))
+    advice = list(results._advice(None, tmp_path, trainer, {}, heldout, []))
     assert advice == worse_when_finished(tmp_path, heldout)
 
 

@@ -1,12 +1,12 @@
 """Tells the user how an export can lose its training when it is loaded or quantized."""
 
 import json
-import shlex
 from pathlib import Path
 
 from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.archive import ORIGINAL_FILES
+from nemo_aligner.command_advice import advised_command
 from nemo_aligner.convert.card_metadata import SOURCE_CARD
 from nemo_aligner.convert.export.nemo_to_hf import merged_from
 from nemo_aligner.convert.hf_to_nemo import QUANTIZED_FROM
@@ -53,7 +53,7 @@ def mention_precision(
     if is_float32_export:
         note("precision  float32; loading it in bf16 would lose small updates, so convert it first:")
         in_bf16 = f"{export if export.name not in ('', '..') else export.resolve()}-bf16"
-        note(INDENT + shlex.join(["megatron-rs", "convert", str(export), in_bf16, "--precision", "bf16"]))
+        note(INDENT + advised_command("convert", export, in_bf16, precision="bf16"))
     elif rounding == "nearest":
         log.warning(
             "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "

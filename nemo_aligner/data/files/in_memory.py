@@ -1,30 +1,122 @@
-"""Rows that a Python program has in a list, an array, a pandas table or a dataset."""
+"""Rows that a Python program has in a list, an array, a table or a dataset, converted to the values of a JSON file."""
 
-from collections.abc import Iterable, Mapping
+import dataclasses
+import enum
+import json
+from collections.abc import Collection, Iterable, Mapping, Set
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
 
+_SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
+# The packages whose objects are single values with a standard text, such as dates, decimals and formulas
+_WRITTEN_AS_TEXT = ("datetime", "decimal", "fractions", "uuid", "pathlib", "ipaddress", "sympy")
+
 
 def listed(values: Iterable, what: str) -> list:
-    """Return the values as a file would have them. The rows of a table, or of a dict of columns, become dicts.
+    """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
     Raises:
-        TypeError: naming `what`, for a single value or a dict of splits.
+        TypeError: naming `what`, for a single value, a dict of splits, or an object that JSON cannot represent.
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
-    if isinstance(values, (str, Mapping)):
+    if isinstance(values, (str, bytes, Mapping)) or _fields(values) is not None:
         are_splits = isinstance(values, Mapping) and not any(map(pd.api.types.is_scalar, values.values()))
         advice = f"; of several splits, name one of {[*values]}" if are_splits else ""
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
-    rows = values.to_dict("records") if isinstance(values, pd.DataFrame) else values
-    return [
-        {str(key): _value(value) for key, value in row.items()} if isinstance(row, (dict, pd.Series)) else _value(row)
-        for row in rows
-    ]
+    if (rows := _rows_of_table(values, what)) is None:
+        rows = plain(values, what) if isinstance(values, Set) else values
+    return [_row(row, f"{what}[{index}]") for index, row in enumerate(rows)]
+
+
+def plain(value: Any, where: str) -> Any:
+    """Return a value as JSON has it: a container as a list or a dict, an enum as its value, a date as its text.
+
+    Raises:
+        TypeError: naming `where`, for any other object.
+    """
+    if isinstance(value, enum.Enum):
+        return plain(value.value, where)
+    if value is pd.NA or value is pd.NaT:
+        return None
+    if (fields := value if isinstance(value, Mapping) else _fields(value)) is not None:
+        return {_key(key, where): plain(item, f"{where}[{key!r}]") for key, item in fields.items()}
+    if value is None or _is_scalar(value):
+        return as_in_json(value)
+    if (rows := _rows_of_table(value, where)) is not None:
+        return plain(rows, where)
+    if isinstance(value, np.ndarray):  # its `tolist` would turn dates into integers, and lose the names of fields
+        return plain(list(value) if value.ndim else value[()], where)
+    for method in ("tolist", "to_pylist", "to_list", "as_py"):  # of torch, pandas, Arrow and polars
+        if hasattr(type(value), method):
+            return plain(getattr(value, method)(), where)
+    if isinstance(value, Collection) and not isinstance(value, type):
+        items = [plain(item, where) for item in value]
+        return sorted(items, key=_order) if isinstance(value, set | frozenset) else items
+    raise TypeError(
+        f"{where} is a {type(value).__name__}, which a data file cannot hold; convert it to a text, a number, a list "
+        "or a dict, or leave out that column"
+    )
+
+
+def _row(row: Any, where: str) -> Any:
+    """Return a row as a dict if it has named columns. At its top level, a NaN is a missing value, as in pandas."""
+    is_named_tuple = isinstance(row, tuple) and hasattr(row, "_fields")
+    columns = row if isinstance(row, Mapping | pd.Series) else row._asdict() if is_named_tuple else _fields(row)
+    if columns is None:
+        return _cell(row, where)
+    return {str(name): _cell(value, f"{where}[{name!r}]") for name, value in columns.items()}
+
+
+def _cell(value: Any, where: str) -> Any:
+    return None if _is_scalar(value) and pd.isna(value) is True else plain(value, where)
+
+
+def _order(item: Any) -> tuple[int, Any]:
+    """Return a sort key for a set's items, whose own order differs between processes."""
+    return (0, item) if isinstance(item, int | float) else (1, item if isinstance(item, str) else json.dumps(item))
+
+
+def _key(key: Any, where: str) -> Any:
+    if isinstance(converted := plain(key, where), list | dict):
+        raise TypeError(f"{where} has the key {key!r:.60}, which a data file cannot hold; use texts as keys")
+    return converted
+
+
+def _fields(value: Any) -> Mapping[str, Any] | None:
+    """Return the fields of a dataclass, a pydantic or attrs object, a namespace or a NumPy record; otherwise None."""
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
+    if hasattr(kind, "model_dump"):
+        return value.model_dump()
+    if hasattr(kind, "__attrs_attrs__"):
+        return {field.name: getattr(value, field.name) for field in kind.__attrs_attrs__}
+    if isinstance(value, np.void) and value.dtype.names:
+        return {name: value[name] for name in value.dtype.names}
+    return vars(value) if isinstance(value, SimpleNamespace) else None
+
+
+def _rows_of_table(table: Any, where: str) -> Iterable | None:
+    """Return the rows of a data frame, whose own iterator yields columns; None for any other object."""
+    if isinstance(table, pd.DataFrame):
+        return table.to_dict("records")
+    if not hasattr(type(table), "columns") or isinstance(table, tuple):
+        return None
+    for method in ("to_dicts", "to_pylist"):  # of polars and Arrow
+        if hasattr(table, method):
+            return getattr(table, method)()
+    raise TypeError(f"{where} is a {type(table).__name__}; convert it to a pandas, polars or Arrow table")
+
+
+def _is_scalar(value: object) -> bool:
+    is_text = (kind.__module__.partition(".")[0] in _WRITTEN_AS_TEXT for kind in type(value).__mro__)
+    return (isinstance(value, _SCALARS) and not isinstance(value, np.void)) or any(is_text)
 
 
 def _are_columns(values: Mapping) -> bool:
@@ -36,8 +128,3 @@ def _are_columns(values: Mapping) -> bool:
         and "train" not in values
         and any(not isinstance(value, dict) for column in columns for value in column)
     )
-
-
-def _value(value: Any) -> Any:
-    """Return a value as a file has it: pandas has words of its own for what is missing."""
-    return None if pd.api.types.is_scalar(value) and pd.isna(value) else as_in_json(value)

@@ -8,10 +8,18 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any
 
+from nemo_aligner.caller import current_caller
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
-from nemo_aligner.rewards.find_function import GRADERS, Source, digest_of_files, find_function, is_grader_class
+from nemo_aligner.rewards.find_function import (
+    GRADERS,
+    Source,
+    digest_of_files,
+    find_function,
+    is_grader_class,
+    revision_of,
+)
 from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, watch_for_doubled_tag
 from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
 from nemo_aligner.rewards.functions.loaded import LoadedFunction
@@ -50,6 +58,11 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         ConfigError: one line with the key, its value and the fix.
     """
     function: Any = find_function(source)
+    if (caller := current_caller()) is not None and source.target in caller.views:
+        with contextlib.suppress(AttributeError):  # a method takes it from its function
+            function.reward_sees = caller.views[source.target]
+    is_built_in = str(getattr(function, "__module__", "")).startswith("nemo_aligner.")
+    revision = None if is_built_in and source.content is None else revision_of(source, function)
     limits = function.limits if is_grader_class(function) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
     digest, find_mentions = _digest(source, function), functools.partial(TagMentions.of, source, function, constants)
@@ -70,6 +83,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         source=source,
         identity=f"{source.target} {decisive}",
         code_digest=digest,
+        revision=revision,
         parameters=parameters,
         traits=traits,
         passes_messages=completions == "messages",

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from nemo_aligner.rewards.find_function import GRADERS, Source, files_of
+from nemo_aligner.rewards.find_function import GRADERS, Source, files_of, files_of_pickle, reach_of_pickle
 
 # With "full", `TagChoice` chooses between the next two.
 # "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.
@@ -96,21 +96,21 @@ def _has_tag(text: bytes) -> bool:
 def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
     """Yield the source files to search for `<think>` tags: a reward function's, and those of functions it imports.
 
-    Source that is already in memory, and the `repr` of a partial function, are yielded as bytes.
+    The strings of a pickled function, and the `repr` of a partial function, are yielded as bytes.
     """
-    if source.content is not None:
-        yield source.content
     inner = inspect.unwrap(function)
     if isinstance(inner, functools.partial):
         yield repr(inner).encode()
         yield from _texts_of(source, inner.func)
         return
-    nearby = getattr(inner, "__globals__", {}).values()
-    imported = [each for each in nearby if inspect.isfunction(each) and not each.__module__.startswith("nemo_aligner.")]
+    variables = getattr(inner, "__globals__", {})
+    imported = [x for x in variables.values() if inspect.isfunction(x) and not x.__module__.startswith("nemo_aligner.")]
     files = {*files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
     if source.content is not None:  # it has the calling program's own code, whose file may have much else
+        yield "\0".join(reach_of_pickle(source).texts).encode(errors="replace")
         imported = [each for each in imported if each.__module__ != "__main__"]
-        files = set() if inner.__module__ == "__main__" else files
+        files = set() if inner.__module__ == "__main__" else files | {Path(variables.get("__file__") or "")}
+        files.update(files_of_pickle(source))
     yield from filter(Path.is_file, files | {Path(each.__code__.co_filename) for each in imported})
 
 

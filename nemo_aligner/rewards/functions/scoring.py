@@ -94,7 +94,7 @@ def scores_of(
         if signature.misses_reasoning and any(isinstance(each, Answer) for each in responses):
             warn_once(
                 "reward functions get a response's answer without its reasoning; to judge the reasoning or its length, "
-                "set the function's reward_sees = 'full', pass --reward-sees full, or take "
+                "give --reward-sees full, set the function's attribute reward_sees to 'full', or take "
                 "the argument reasoning or raw_responses"
             )
         for row, record in enumerate(records):

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.find_function import Revision, Source
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
 from nemo_aligner.rewards.traits import Traits
@@ -19,6 +19,7 @@ class Signature:
     Attributes:
         identity: the function's target and constant arguments, as text.
         code_digest: identifies the contents of its files, or the version of a built-in grader.
+        revision: of a user's function, in a job that a Python program has started.
         passes_messages: `completions` and the `prompts` of chats are plain lists of messages, as in TRL.
         sees: the value of --reward-sees, or else the declared view.
         declared: the view that the function's `reward_sees` declares, if it has that attribute.
@@ -33,6 +34,7 @@ class Signature:
     source: Source
     identity: str
     code_digest: str
+    revision: Revision | None
     parameters: Parameters
     traits: Traits
     passes_messages: bool

@@ -54,13 +54,26 @@ def installed_packages() -> Iterator[Packages]:
 def _installed_paths(folder: Path) -> set[Path]:
     """Return the packages and files that an installer has written into a folder, as paths relative to it.
 
-    A subfolder counts as a whole only if it is a regular package, because users may share others, such as `bin`.
+    A subfolder counts as a whole only if it holds no other file, because a user's folder can have the name of a
+    package, such as `tests`. In such a shared folder, a file counts only if it has its recorded size.
     """
-    files = set[Path]()
+    sizes: dict[Path, str] = {}
     for record in folder.glob("*.dist-info/RECORD"):
         with open(record, encoding="utf-8", errors="replace", newline="") as lines:
-            files |= {Path(row[0]) for row in csv.reader(lines) if row}
-    files = {file for file in files if not (file.is_absolute() or {"..", "__pycache__"}.intersection(file.parts))}
-    whole = {file.parent for file in files if file.name in ("__init__.py", "RECORD")} - {Path()}
-    outermost = {next((each for each in reversed(file.parents) if each in whole), file) for file in files}
-    return {path for path in outermost if (folder / path).exists()}
+            sizes |= {Path(row[0]): "".join(row[2:3]) for row in csv.reader(lines) if row}
+    files = {file for file in sizes if not (file.is_absolute() or {"..", "__pycache__"}.intersection(file.parts))}
+    packages = {file.parent for file in files if file.name in ("__init__.py", "RECORD")} - {Path()}
+    present = {file for top in {each.parts[0] for each in packages} for file in _files_in(folder, top)}
+    shared = {parent for file in present - files for parent in file.parents} - {Path()}
+    whole, paths = packages - shared, set[Path]()
+    for file in (file for file in files if (folder / file).exists()):
+        if file.parent not in shared or sizes[file] in ("", str((folder / file).stat().st_size)):
+            paths.add(next((each for each in reversed(file.parents) if each in whole), file))
+    return paths
+
+
+def _files_in(folder: Path, subfolder: str) -> Iterator[Path]:
+    """Yield the files of a subfolder as paths relative to `folder`, without compiled modules."""
+    for parent, _, names in os.walk(folder / subfolder):
+        if not parent.endswith("__pycache__"):
+            yield from (Path(parent, name).relative_to(folder) for name in names)

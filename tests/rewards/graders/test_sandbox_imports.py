@@ -74,3 +74,14 @@ def test_an_example_in_an_earlier_block_does_no_harm():
 def test_an_earlier_star_import_replaces_no_builtin():
     answer = "def f() -> Optional[int]: return pow(2, 3, 5)"
     assert rewards(f"```python\nfrom math import *\n```\n```python\n{answer}\n```") == [1]
+
+
+def test_a_users_folder_with_the_name_of_a_package_stays_hidden(tmp_path, monkeypatch):
+    install(tmp_path, "checks")
+    (tmp_path / "checks/answers.py").write_text("THREE = 3\n")
+    (tmp_path / "checks/conftest.py").write_text("THREE = 3\n")
+    with open(tmp_path / "checks-1.0.dist-info/RECORD", "a") as record:
+        record.write("checks/conftest.py,,999\n")  # the installer has left the user's file in its place
+    monkeypatch.syspath_prepend(tmp_path)
+    modules = ("checks", "checks.answers", "checks.conftest")
+    assert rewards(*(f"from {name} import THREE\ndef f(): return THREE" for name in modules)) == [1, 0, 0]

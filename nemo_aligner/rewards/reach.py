@@ -1,0 +1,203 @@
+"""Follows the references of a user's function, to find the code and the values on which its results depend."""
+
+import dis
+import functools
+import hashlib
+import importlib.util
+import inspect
+import os
+import random
+import site
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+_LIBRARY_FOLDERS = tuple(
+    os.path.join(folder, "")
+    for folder in (sysconfig.get_path("stdlib"), site.getusersitepackages(), Path(__file__).parents[1])
+)
+# Their objects hold loaded data, such as a vocabulary, which a file's source would not show.
+_DATA_PACKAGES = ("transformers", "tokenizers", "tiktoken", "datasets", "pandas", "numpy", "torch")
+_SCALARS = (int, float, complex, bool, type(None), type(...))
+_FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property)
+_CACHED = type(functools.cache(len))
+
+
+@dataclass(frozen=True)
+class Reach:
+    """What a function or class uses, directly or through the user's other code.
+
+    Attributes:
+        fingerprint: a digest of that code and those values. It does not depend on the process, on line numbers or on
+            comments. Installed packages count by their names.
+        texts: its string constants and values, without docstrings.
+        files: the user's modules among them, apart from the main program.
+    """
+
+    fingerprint: str
+    texts: frozenset[str]
+    files: frozenset[Path]
+
+    @classmethod
+    def of(cls, code: object, has_schema: bool = False) -> "Reach":
+        """Follow the references of `code`. With `has_schema`, as for a tool, docstrings and annotations count too."""
+        walk = _Walk(has_schema)
+        parts = [walk.digest(code)]
+        while walk.classes:
+            parts.append(walk.digest_of_class(walk.classes.pop()))
+        return cls(_hashed(sorted(parts)), frozenset(walk.texts), frozenset(walk.files))
+
+
+def is_users_file(file: str | None) -> bool:
+    """Return whether `file` is Python source that belongs neither to Python nor to an installed package."""
+    if not isinstance(file, str) or not file.endswith(".py") or file.startswith(_LIBRARY_FOLDERS):
+        return False
+    return {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts) and os.path.isfile(file)
+
+
+class _Walk:
+    def __init__(self, has_schema: bool):
+        self.texts, self.files = set[str](), set[Path]()
+        self.classes: list[type] = []  # visited last, so that the order of a set of their instances does not matter
+        self._has_schema, self._is_in_data = has_schema, False
+        self._visited: dict[int, tuple[object, str]] = {}  # keeps the objects alive, so that their ids stay unique
+
+    def digest(self, value: Any) -> str:
+        kind = type(value)
+        if kind is str and not self._is_in_data:
+            self.texts.add(value)
+        if kind is str or kind in _SCALARS:
+            return hex(value) if kind is int else ascii(value)  # Python limits the digits of a decimal integer
+        if kind in (bytes, bytearray):
+            return hashlib.sha256(value).hexdigest()
+        if id(value) not in self._visited:
+            self._visited[id(value)] = value, "a cycle"
+            try:
+                parts = [kind.__qualname__, *self._parts(value)]
+            except Exception:  # an object without a state that can be copied, such as a lock, counts by its type
+                parts = [kind.__qualname__]
+            self._visited[id(value)] = value, _hashed(parts)
+        return self._visited[id(value)][1]
+
+    def digest_of_class(self, kind: Any) -> str:
+        """Return a digest of a class's bases and members, without those that Python or a library keeps for itself."""
+        members = {
+            name: value
+            for name, value in vars(kind).items()
+            if not name.startswith(("__", "_abc_")) or isinstance(value, _FUNCTION_HOLDERS)
+        }
+        members["fields"] = getattr(kind, "__pydantic_fields__", None) or inspect.get_annotations(kind)
+        return self.digest([kind.__qualname__, kind.__bases__, members, self._has_schema and kind.__doc__])
+
+    def _parts(self, value: Any) -> Iterable[str]:
+        kind = type(value)
+        if kind in (list, tuple):
+            return map(self.digest, value)
+        if kind in (set, frozenset):
+            return sorted(map(self.digest, value))
+        if kind is dict:
+            return sorted(self.digest(key) + self.digest(each) for key, each in value.items() if key != "__doc__")
+        if kind is FunctionType:
+            return self._function_parts(value)
+        if kind is _CACHED:
+            return [self.digest(value.__wrapped__), self.digest(getattr(value, "reward_sees", None))]
+        if issubclass(kind, ModuleType):
+            return self._module_parts(value)
+        if issubclass(kind, type):
+            is_found = getattr(sys.modules.get(value.__module__), value.__name__, None) is value
+            if value.__module__ == "__main__" or self._note_module(value.__module__) or not is_found:
+                self.classes.append(value)
+            return [value.__qualname__]
+        return self._object_parts(value)
+
+    def _function_parts(self, function: FunctionType) -> Iterator[str]:
+        held = [cell.cell_contents for cell in function.__closure__ or () if _is_filled(cell)]
+        yield self.digest([function.__defaults__, function.__kwdefaults__, held, vars(function)])
+        module = str(function.__globals__.get("__name__"))
+        is_users = self._note_module(module, function.__globals__.get("__file__"))
+        if module != "__main__" and not is_users and "__file__" in function.__globals__:
+            yield f"{module}.{function.__qualname__}"
+            return
+        if self._has_schema:
+            yield self.digest([function.__doc__, function.__annotations__])
+        yield from self._code_parts(function.__code__, function.__globals__)
+
+    def _code_parts(self, code: CodeType, variables: dict[str, Any]) -> Iterator[str]:
+        yield ascii([code.co_argcount, code.co_kwonlyargcount, code.co_varnames])
+        for instruction in dis.get_instructions(code):
+            operation, argument = instruction.opname, instruction.argval
+            if operation not in ("NOP", "EXTENDED_ARG"):  # these depend on the layout of the source
+                yield operation
+                if isinstance(argument, CodeType):
+                    yield from self._code_parts(argument, variables)
+                else:
+                    yield self.digest(argument) if instruction.opcode in dis.hasconst else ascii(argument)
+            if operation in ("LOAD_GLOBAL", "LOAD_NAME") and argument in variables:
+                value = variables[argument]
+                is_module = issubclass(type(value), ModuleType)
+                yield from self._module_parts(value, code.co_names) if is_module else [self.digest(value)]
+            elif operation == "IMPORT_NAME":
+                yield from self._imported_parts(argument.partition(".")[0] or variables.get("__package__") or "")
+
+    def _module_parts(self, module: ModuleType, names: tuple[str, ...] = ()) -> Iterator[str]:
+        """Yield a module's name. For one of the user's, add its attributes among `names`, or all if none is there."""
+        yield module.__name__
+        if self._note_module(module.__name__):
+            members = {name: value for name, value in vars(module).items() if not name.startswith("__")}
+            used = {name: value for name, value in members.items() if name in names and value is not module}
+            yield self.digest(used or members)
+
+    def _imported_parts(self, name: str) -> Iterator[str]:
+        """Yield digests of the files of a user's module that a function imports only when it is called."""
+        spec = importlib.util.find_spec(name) if name and name != "__main__" else None
+        if spec is not None and is_users_file(spec.origin):
+            origin = Path(str(spec.origin))
+            files = sorted(origin.parent.rglob("*.py")) if spec.submodule_search_locations else [origin]
+            self.files.update(files)
+            yield from (self.digest(file.read_bytes()) for file in files)
+
+    def _object_parts(self, value: Any) -> Iterable[str]:
+        kind = type(value)
+        package = kind.__module__.partition(".")[0]
+        # These differ in each process.
+        if issubclass(kind, random.Random) or kind.__module__.startswith("numpy.random") or value is os.environ:
+            return []
+        if "torch" in sys.modules and issubclass(kind, sys.modules["torch"].Tensor):  # its pickle has an address
+            content = value.detach().cpu().contiguous().reshape(-1).view(sys.modules["torch"].uint8).numpy()
+            return [f"{value.dtype} {value.shape}", hashlib.sha256(content).hexdigest()]
+        if package == "numpy" and kind.__name__ == "ndarray" and not value.dtype.hasobject:
+            return [f"{value.dtype} {value.shape}", self.digest(value.tobytes())]
+        reduce = cloudpickle.Pickler.dispatch_table.get(kind)
+        state = reduce(value) if reduce else value.__reduce_ex__(4)
+        if not isinstance(state, str):  # the fourth and fifth entries iterate over the items of a list and a dict
+            state = [*state[:3], *(form(items or ()) for form, items in zip((list, dict), state[3:], strict=False))]
+        was_in_data, self._is_in_data = self._is_in_data, self._is_in_data or package in _DATA_PACKAGES
+        try:
+            return [self.digest(state)]
+        finally:
+            self._is_in_data = was_in_data
+
+    def _note_module(self, name: str, file: str | None = None) -> bool:
+        """Return whether a module is one of the user's other than the main program, and if so, remember its file."""
+        file = file or getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+        if name == "__main__" or not is_users_file(file):
+            return False
+        self.files.add(Path(str(file)))
+        return True
+
+
+def _is_filled(cell: Any) -> bool:
+    try:
+        return cell.cell_contents is not cell
+    except ValueError:
+        return False
+
+
+def _hashed(parts: Iterable[str]) -> str:
+    return hashlib.sha256("\0".join(parts).encode(errors="replace")).hexdigest()

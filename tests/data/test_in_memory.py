@@ -1,0 +1,84 @@
+"""The rows of a Python program are converted to JSON's values or rejected, and never printed."""
+
+import array
+import collections
+import dataclasses
+import datetime
+import decimal
+import enum
+import types
+import uuid
+from pathlib import Path
+
+import attrs
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pydantic
+import pytest
+import torch
+
+from nemo_aligner.data.files.in_memory import listed
+
+ROW = {"prompt": "a?", "answer": 1}
+Row = dataclasses.make_dataclass("Row", ROW)
+Color = enum.Enum("Color", {"RED": "red"})
+
+
+class Frame:
+    """A table that iterates over its columns, as those of polars and Dask do."""
+
+    columns = tuple(ROW)
+
+    def __iter__(self):
+        return iter(self.columns)
+
+
+class Polars(Frame):
+    def to_dicts(self):
+        return [ROW]
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [Row(**ROW)], [attrs.make_class("Row", [*ROW])(**ROW)], [collections.namedtuple("Row", ROW)(**ROW)],
+        [pydantic.create_model("Row", prompt=str, answer=int)(**ROW)], [types.SimpleNamespace(**ROW)],
+        [types.MappingProxyType(ROW)], pa.Table.from_pylist([ROW]), pd.DataFrame([ROW]).to_records(index=False),
+        Polars(),
+    ],
+)  # fmt: skip
+def test_rows_with_fields_become_dicts(rows):
+    assert listed(rows, "prompts") == [ROW]
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ({10, 2}, [2, 10]), (frozenset("ba"), ["a", "b"]), (range(2), [0, 1]), (collections.deque([1]), [1]),
+        (torch.tensor([[1, 2]]), [[1, 2]]), (torch.tensor(1), 1), (np.array(1), 1), (np.array([[0.5]]), [[0.5]]),
+        (pd.Series([1]), [1]), (pa.array([1]), [1]), (array.array("i", [1]), [1]), ({"a": 1}.keys(), ["a"]),
+        ([Row(**ROW)], [ROW]), (pd.DataFrame([ROW]), [ROW]), ({np.int64(1): [pd.NA]}, {1: [None]}), (Color.RED, "red"),
+        (datetime.date(2020, 1, 2), "2020-01-02"), (decimal.Decimal("1.50"), "1.50"), (Path("a/b"), "a/b"),
+        (np.array(["2020-01-02"], "datetime64[ns]"), ["2020-01-02 00:00:00"]), (b"a", "a"), (float("nan"), None),
+        (uuid.UUID(int=0), "00000000-0000-0000-0000-000000000000"),
+    ],
+)  # fmt: skip
+def test_containers_stay_containers_and_dates_become_text(value, expected):
+    assert listed([{"answer": value}], "prompts") == [{"answer": expected}]
+
+
+@pytest.mark.parametrize(
+    ("rows", "message"),
+    [
+        ([ROW, object()], r"prompts\[1\] is a object"),
+        ([{"check": len}], r"prompts\[0\]\['check'\] is a builtin_function"),
+        ([{"answer": iter([1])}], "is a list_iterator"),
+        ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
+        (Frame(), "convert it to a pandas"),
+        (Row(**ROW), "must be a list"),
+    ],
+)
+def test_other_objects_are_rejected_with_their_place(rows, message):
+    with pytest.raises(TypeError, match=message):
+        listed(rows, "prompts")

@@ -1,0 +1,119 @@
+"""A function's fingerprint changes with what it does, and with nothing else."""
+
+import importlib
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from nemo_aligner.rewards.reach import Reach
+
+PROGRAM = """
+import collections, dataclasses, enum, functools, random, re
+import numpy, pydantic
+
+LIMIT, WORDS, UNUSED = 3, {"one", "two", "three", "four"}, 1
+BONUS, WEIGHTS = collections.defaultdict(int, {word: 1 for word in WORDS}), numpy.array([0.5])
+PATTERN, RANDOM = re.compile("a+"), random.Random()
+
+class Kind(enum.Enum):
+    SHORT, LONG = "short", "long"
+
+class Plan(pydantic.BaseModel):
+    steps: list["Step"]
+
+class Step(pydantic.BaseModel):
+    number: int = pydantic.Field(gt=4)
+
+@dataclasses.dataclass
+class Scale:
+    factor: float = 2.0
+
+    def __call__(self, value):
+        return value * self.factor
+
+@functools.cache
+def size(text, offset=5):
+    return len(text) + offset if text else size("-")
+
+def times(factor):
+    return lambda value: factor * value
+
+PARTS, KINDS = [times(6), times(7)], {Kind.SHORT, Kind.LONG}
+
+def score(text, sign):
+    uses = WORDS, BONUS, WEIGHTS, PATTERN, RANDOM, Plan, PARTS, KINDS
+    return [sign * Scale()(size(each)) > LIMIT for each in text if each in {"x", "y", "z"}]
+
+reward = functools.partial(score, sign=1)
+"""
+SAME = [
+    ("", ""), ("\nLIMIT", "\n\n# moved\nLIMIT"), ("}, 1\n", "}, 2\n"), ("    uses =", '    """Score."""\n\n    uses ='),
+    ("\nreward =", '\nsize("a"), RANDOM.random(), Plan(steps=[])\nreward ='),
+]  # fmt: skip
+OTHER = [
+    ("= 3,", "= 4,"), ('"four"', '"five"'), ("word: 1", "word: 2"), ("0.5", "0.6"), ("a+", "a*"), ('"long"', '"wide"'),
+    ("gt=4", "gt=5"), ("2.0", "3.0"), ("value * self", "value / self"), ("offset=5", "offset=6"),
+    ("> LIMIT", "< LIMIT"), ("times(6), times(7)", "times(7), times(6)"), ('"z"', '"w"'), ("sign=1", "sign=-1"),
+    ("\nreward =", '\nscore.reward_sees = "full"\nreward ='),
+]  # fmt: skip
+# Each program is pickled in one process and loaded in another, as in a job.
+FINGERPRINTS = """
+import json, os, pickle, sys, numpy, pydantic, __main__
+from nemo_aligner.environments.pickling import pickled_together
+from nemo_aligner.rewards.reach import Reach
+
+def in_a_fork(work):
+    reading, writing = os.pipe()
+    if os.fork() == 0:
+        with os.fdopen(writing, "wb") as file:
+            file.write(work())
+        os._exit(0)
+    os.close(writing)
+    return os.fdopen(reading, "rb").read()
+
+pydantic.create_model("Imports", number=int)
+for program in json.load(sys.stdin):
+    content = in_a_fork(lambda: exec(program, vars(__main__)) or pickled_together([__main__.reward])[0])
+    print(in_a_fork(lambda: Reach.of(pickle.loads(content)).fingerprint.encode()).decode(), flush=True)
+"""
+
+
+def fingerprints(edits, seed):
+    assert all(old in PROGRAM for old, _ in edits)
+    programs = json.dumps([PROGRAM.replace(old, new, 1) for old, new in edits])
+    variables = os.environ | {"PYTHONHASHSEED": seed}
+    return subprocess.check_output(
+        [sys.executable, "-c", FINGERPRINTS], input=programs, text=True, env=variables
+    ).split()
+
+
+def test_only_an_edit_with_an_effect_changes_the_fingerprint():
+    original, *others = fingerprints([("", ""), *OTHER], seed="1")
+    assert len({original, *others}) == 1 + len(OTHER)
+    assert fingerprints(SAME, seed="2") == [original] * len(SAME)
+
+
+@pytest.mark.parametrize("call", ["return helpers.check(text)", "import helpers; return helpers.check(text)"])
+def test_the_users_modules_count(call, tmp_path, monkeypatch):
+    def reach(limit):
+        (tmp_path / "helpers.py").write_text(f"LIMIT = {limit}\ndef check(text): return len(text) > LIMIT\n")
+        sys.modules.pop("helpers", None)
+        importlib.invalidate_caches()
+        exec(f"import helpers\ndef reward(text): {call}", names := {"__name__": "__main__"})
+        return Reach.of(names["reward"])
+
+    monkeypatch.syspath_prepend(tmp_path)
+    assert reach(1) == reach(1) != reach(100) and reach(1).files == {tmp_path / "helpers.py"}
+    del sys.modules["helpers"]
+
+
+def test_a_docstring_counts_only_for_a_tool():
+    def tool():
+        """Look for <think>."""
+
+    before = Reach.of(tool), Reach.of(tool, has_schema=True)
+    tool.__doc__ = "Another description."
+    assert Reach.of(tool) == before[0] and Reach.of(tool, has_schema=True) != before[1] and not before[0].texts
