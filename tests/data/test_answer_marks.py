@@ -111,3 +111,6 @@ def test_a_finished_tool_call_of_gemma_4_is_noticed():
     call = {"id": "call00001", "type": "function", "function": {"name": "price", "arguments": {"thing": "tea"}}}
     chat = [user("Hello"), assistant("", tool_calls=[call])]
     assert template.ends_with_answer(template.render(chat, add_generation_prompt=False))
+    chat += [{"role": "tool", "name": "price", "tool_call_id": "call00001", "content": "5"}, assistant("Five.")]
+    text = template.render(chat, add_generation_prompt=False)
+    assert with_prompt({"text": text}, RecordForm(answer_marks=template.answer_marks)) == {"text": text}

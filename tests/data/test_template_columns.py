@@ -116,3 +116,8 @@ def test_cells_that_pandas_has_written_in_python_syntax_are_read(tmp_path):
     record = PromptFile(str(path), PASSED)[0]
     assert record["chat_template_kwargs"] == {"documents": DOCUMENTS}
     assert [tool["function"]["name"] for tool in record["tools"]] == ["open"]
+
+
+def test_tools_that_cannot_be_read_get_a_warning(log_lines):
+    with_prompt({"messages": ROW["messages"], "tools": "[{'name': 'open'}\n {'name': 'close'}]"})
+    assert any("their prompts have no tools" in line for line in log_lines)

@@ -270,7 +270,8 @@ def split_at_marks(text: str, marks: AnswerMarks) -> tuple[str, str] | None:
     """Return a rendered chat's prompt and its last answer; None unless the chat ends with a finished answer."""
     before, header, last = text.rpartition(marks[0])
     answer, end, rest = last.partition(marks[2])
-    is_last = not without_end(rest.replace(marks[2], ""))
+    # Gemma 4 has a tool's result within the model's turn, and no model may learn to write that.
+    is_last = not without_end(rest.replace(marks[2], "")) and "<|tool_response>" not in answer
     return (before + header, answer) if header and end and is_last and answer.strip() else None
 
 

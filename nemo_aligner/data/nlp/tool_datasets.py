@@ -13,6 +13,7 @@ from nemo_aligner.chat.messages import Call, ThinkTags, as_call, assistant_messa
 from nemo_aligner.data.nlp.chats import is_valid_chat, literal, spelled_out, without_nulls
 from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.data.nlp.prompt_forms import chat_column
+from nemo_aligner.log import warn_once
 
 _GLAIVE_ROLES = {"USER": "user", "ASSISTANT": "assistant", "FUNCTION RESPONSE": "tool"}
 _GLAIVE_TURN = re.compile(rf"(?:^|\n)({'|'.join(_GLAIVE_ROLES)}):")
@@ -34,8 +35,8 @@ def with_standard_columns(fields: dict) -> dict:
     xLAM's `query` and `answers` become a user message and an assistant message with tool calls. Rows of tau-bench,
     Glaive and OpenAI's legacy format are converted too, and any other row is returned unchanged.
     """
-    if isinstance(fields.get("query"), str) and fields.get("tools") and _are_calls(parsed(fields.get("answers"))):
-        answer = assistant_message("", [as_call(call) for call in parsed(fields["answers"])])
+    if isinstance(fields.get("query"), str) and fields.get("tools") and _are_calls(spelled_out(fields.get("answers"))):
+        answer = assistant_message("", [as_call(call) for call in spelled_out(fields["answers"])])
         fields = {**fields, "messages": [{"role": "user", "content": fields["query"]}, answer]}
     return with_standard_prompt(fields)
 
@@ -49,10 +50,12 @@ def with_standard_prompt(fields: dict) -> dict:
         fields = {**_without(fields, "traj"), "messages": fields["traj"]}
     elif isinstance(fields.get("chat"), str) and _GLAIVE_TURN.match(fields["chat"].lstrip()):
         fields = {**_without(fields, "chat", "system"), **_from_glaive(fields.get("system") or "", fields["chat"])}
-    if not fields.get("tools") and _are_functions(parsed(fields.get("functions"))) and chat_column(fields):
+    if not fields.get("tools") and _are_functions(spelled_out(fields.get("functions"))) and chat_column(fields):
         fields = {**_without(fields, "functions"), "tools": fields["functions"]}
     if _are_functions(tools := spelled_out(fields.get("tools"))):
         fields = {**fields, "tools": [_tool(tool) for tool in without_nulls(tools)]}
+    elif isinstance(tools, str) and re.match(r"[\[(]\s*\{", tools) and chat_column(fields):
+        warn_once('some rows have "tools" that are no valid list in JSON or Python, so their prompts have no tools')
     return fields
 
 
