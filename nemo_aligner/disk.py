@@ -3,11 +3,28 @@
 import errno
 import math
 import os
+import re
 import shutil
 import tempfile
 from pathlib import Path
 
 DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
+_OF_A_FULL_DISK = re.compile("iostream error|unexpected pos|No space left|quota exceeded")
+
+
+def full_disk_error(error: BaseException | None) -> OSError | None:
+    """Return the OSError of a full disk that has led to `error`; None if something else has.
+
+    Libraries hide it: torch's writer fails again on closing the file, and `mkdir` first reports a missing parent.
+    """
+    is_without_errno = False  # `shutil.Error` has only the text of its errors, and so has `torch.save` with a path
+    while error is not None:
+        if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
+            return error
+        is_without_errno |= isinstance(error, shutil.Error | RuntimeError) and bool(_OF_A_FULL_DISK.search(str(error)))
+        is_without_errno &= getattr(error, "errno", None) is None  # torch words an I/O error in the same way
+        error = error.__cause__ or error.__context__
+    return OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) if is_without_errno else None
 
 
 def nearest_folder(path: Path) -> Path:

@@ -11,7 +11,7 @@ from megatron.core import parallel_state
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.step_state import StepState
 from nemo_aligner.algorithms.step_store import ENDS_OF_A_RUN, UnscoredRollouts
-from nemo_aligner.checkpoint.in_flight import advance_save, place_of_model, saving_in_background
+from nemo_aligner.checkpoint.in_flight import checkpoints_of
 from nemo_aligner.distributed.agreement import get_model_parallel_src_rank
 from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
 from nemo_aligner.distributed.termination import StopRequested, TerminationWatch
@@ -43,7 +43,7 @@ class Recovery:
 
     def note_saved(self, step: int, callback: Any, is_train_end: bool) -> None:
         """Record `step` as the last saved step, if the checkpoint `callback` has `save_last` or training has ended."""
-        if _keeps_last_checkpoint(callback) or is_train_end:
+        if checkpoints_of(callback).keeps_last or is_train_end:
             self._saved_step = step
 
     @contextlib.contextmanager
@@ -57,7 +57,7 @@ class Recovery:
         self.unscored.drop_later(position.step)
         with (
             self.termination.watching(),
-            saving_in_background(callback, ENDS_OF_A_RUN, position.saves_before_end),
+            checkpoints_of(callback).in_background(ENDS_OF_A_RUN, position.saves_before_end),
             gc_frozen(),
         ):
             yield
@@ -73,15 +73,16 @@ class Recovery:
         """
 
         def end_early(reason: str, has_saved_rollouts: bool = False) -> None:
-            advance_save(callback, wait=True)
-            if position.step > self._saved_step or _has_failed(callback):
-                save(is_train_end=not _keeps_last_checkpoint(callback))
-                advance_save(callback, wait=True)
-            is_ahead = getattr(callback, "is_ahead_of_archive", lambda step: False)
-            if _has_failed(callback) and is_ahead(position.step):  # the weights alone may fit
-                save(is_train_end=True)
+            checkpoints = checkpoints_of(callback)
+            checkpoints.advance(wait=True)
+            if position.step > self._saved_step or checkpoints.has_failed:
+                save(is_train_end=not checkpoints.keeps_last)
+                checkpoints = checkpoints_of(callback)  # if a script has bound the save function, this may be its first
+                checkpoints.advance(wait=True)
+            if checkpoints.has_failed and checkpoints.archive_would_keep(position.step):
+                save(is_train_end=True)  # the archive may fit, and then the checkpoint in place of the last one
             left = _place_of_model(position.step, callback)
-            is_repeated = position.step == 0 or _keeps_last_checkpoint(callback)  # or else a resumed run skips it
+            is_repeated = position.step == 0 or checkpoints.keeps_last  # or else a resumed run skips it
             if has_saved_rollouts and is_repeated:
                 left += "; the responses sampled so far are saved"
             note(f"{reason}; {left}")
@@ -101,7 +102,7 @@ class Recovery:
             raise
         except OutOfMemory as error:
             if torch.distributed.get_world_size() == 1:
-                advance_save(callback, wait=True)
+                checkpoints_of(callback).advance(wait=True)
             raise OutOfMemory(f"{error}; {_place_of_model(position.step, callback)}") from error
 
     @contextlib.contextmanager
@@ -127,15 +128,7 @@ class Recovery:
 
 
 def _place_of_model(step: int, callback: Any) -> str:
-    return place_of_model(callback) if step > 0 else "no step is complete"
-
-
-def _has_failed(callback: Any) -> bool:
-    return getattr(getattr(callback, "background_save", None), "has_failed", False)
-
-
-def _keeps_last_checkpoint(callback: Any) -> bool:
-    return getattr(callback, "save_last", True)
+    return checkpoints_of(callback).where_is_model() if step > 0 else "no step is complete"
 
 
 def _made_with(model: Any, rm: Any, num_rollouts: int | None) -> dict[str, object]:

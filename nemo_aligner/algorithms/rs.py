@@ -44,7 +44,7 @@ from nemo_aligner.algorithms.step_store import StepStore
 from nemo_aligner.algorithms.validation import Validator
 from nemo_aligner.algorithms.validation_loss import mean_loss, responses_to_validate
 from nemo_aligner.checkpoint.extra_state import encoded
-from nemo_aligner.checkpoint.in_flight import advance_save, saves_in_background
+from nemo_aligner.checkpoint.in_flight import checkpoints_of
 from nemo_aligner.distributed.collectives import common_width, over_ranks
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.timers import Timer, max_over_ranks
@@ -519,7 +519,7 @@ class RSTrainer(Position):
         self.model.rs_extra_state = encoded(state)
         numbers = {key: value for key, value in state.items() if isinstance(value, Real | torch.Tensor)}
         candidates = {**(extra_candidates or {}), **{key: torch.as_tensor(value) for key, value in numbers.items()}}
-        with self.model.saving_adam_states(saves_in_background(self.ckpt_callback) and not is_train_end):
+        with self.model.saving_adam_states(checkpoints_of(self.ckpt_callback).is_in_background and not is_train_end):
             torch.cuda.synchronize()
             torch.distributed.barrier()
             self.ckpt_callback.custom_save(monitor_candidates=candidates, is_train_end=is_train_end)
@@ -638,7 +638,7 @@ class RSTrainer(Position):
 
     @timed("checkpoint")
     def _advance_save(self) -> None:
-        advance_save(self.ckpt_callback)
+        checkpoints_of(self.ckpt_callback).advance()
 
     @timed("load_state")
     def _prefetch_optimizer_states(self, beside_rollouts: bool) -> None:

@@ -10,6 +10,7 @@ from megatron.core import parallel_state
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.recovery import Recovery
 from nemo_aligner.algorithms.validation import Validator
+from nemo_aligner.checkpoint.in_flight import checkpoints_of
 from nemo_aligner.flag_names import named, run_folder_setting
 from nemo_aligner.log import note
 from nemo_aligner.monitoring.monitor import Monitor
@@ -66,8 +67,8 @@ class Start:
             if saves:
                 self.save(self.monitor.report.measured(), is_train_end)
             self.monitor.report.end_step(step)
-        elif step > 0 and step >= position.max_steps and hasattr(self.callback, "write_missing_archive"):
-            self.callback.write_missing_archive()
+        elif step > 0 and step >= position.max_steps:
+            checkpoints_of(self.callback).finish()
         elif step == 0 and loop.val_at_start and loop.val_check_interval > 0:
             self.validator.run(run_validation)
         if step >= position.max_steps and not (is_validation_pending or has_stopped):

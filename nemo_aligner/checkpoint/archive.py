@@ -22,6 +22,7 @@ import yaml
 from omegaconf import DictConfig, OmegaConf
 from omegaconf._utils import get_yaml_loader
 
+from nemo_aligner.disk import free_bytes
 from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hub import check_is_fetched
 
@@ -130,7 +131,7 @@ def extract(path: Path, folder: Path, where: str, only: set[str] | None = None) 
     with naming(where):
         check_is_fetched(path)
     try:
-        if only is None and size > shutil.disk_usage(folder).free:
+        if only is None and size > free_bytes(folder):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         with tarfile.open(path) as archive:
             for member in archive:

@@ -7,7 +7,6 @@ it is, and is not offloaded again before that is done.
 """
 
 import contextlib
-import errno
 import functools
 import gc
 import io
@@ -29,11 +28,9 @@ from nemo.utils.callbacks import NeMoModelCheckpoint
 from nemo.utils.get_rank import is_global_rank_zero
 from pytorch_lightning.plugins.io.wrapper import _WrappingCheckpointIO
 
-from nemo_aligner.checkpoint.in_flight import failing_on_all_ranks
 from nemo_aligner.checkpoint.model_part import METADATA, link_or_copy, share_model
-from nemo_aligner.checkpoint.room import archive_bytes, bundled_bytes, room_for_checkpoints, stored_bytes
+from nemo_aligner.checkpoint.room import stored_bytes
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
-from nemo_aligner.disk import free_bytes, size_in_words
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.optim.gradients import optimizer_of
 from nemo_aligner.optim.host_buffer import ALIGNMENT, HostMemory, host_memory, is_pinned_copy
@@ -53,78 +50,41 @@ class BackgroundSave:
     """Saves one checkpoint at a time. Methods are collective over all ranks and must be called on the main thread.
 
     Attributes:
-        is_in_background: training goes on during a save; otherwise the caller waits for its end.
-        is_expected: a save during training is to come, for whose copy of the state memory is allocated in advance.
-        has_failed: the last save did not succeed.
-        has_lost_best: it did not, and would have been the best checkpoint.
-        is_last: the last save was that of the run's end, which includes the final `.nemo`.
-        callback_state: what NeMo's callback had recorded of its checkpoints before the last save.
-        keeps_room: checkpoints leave room for the final model.
-        export_bytes: the size of the export that the run writes to the disk of its checkpoints at its end.
-        wait_minutes: how long the run's end waits for disk space, if its weights are only in memory.
+        is_pending: a save has begun, and is not complete.
     """
 
     def __init__(self, trainer, best_can_resume: bool = True):
         """`best_can_resume`: False leaves the optimizer's state out of the best checkpoints, where there is a last."""
-        self.trainer, self._best_can_resume = trainer, best_can_resume
-        self.is_pending = self.is_in_background = self.has_failed = self.has_lost_best = self.is_last = False
-        self.is_expected, self.keeps_room, self.export_bytes, self.wait_minutes = True, True, 0, 30.0
-        self.callback_state: dict[str, object] = {}
+        self.trainer, self._best_can_resume, self.is_pending = trainer, best_can_resume, False
         self._memory = HostMemory()
         self._caller = DistributedAsyncCaller()
         self._failure: Exception | None = None
         self._steps: Iterator[bool] = iter(())
 
     @functools.cached_property
-    def copies(self) -> bool:
+    def has_room_for_copy(self) -> bool:
         """Whether the host has memory for a copy of the state. Otherwise a save reads the state while it writes."""
         model = self.trainer.lightning_module
         needed = _num_bytes_copied(model) + num_bytes_offloaded(model)
         has_room = needed * self.trainer.num_devices <= _USABLE_SHARE * host_memory()
         return over_ranks("MIN", int(has_room)) == 1
 
-    @functools.cached_property
-    def archive_bytes(self) -> int:
-        """The free space that the model's `.nemo` archive needs."""
-        model = self.trainer.lightning_module
-        bundled = bundled_bytes(getattr(model, "restored_from", None))
-        return archive_bytes(stored_bytes(model.sharded_state_dict()), bundled)
-
-    def lack_of_room(self, folder: Path, has_archive_left: bool, num_bytes: int = 0, freed: int = 0) -> str | None:
-        """Return, on rank 0, why another checkpoint in `folder` does not fit beside the final model; None if it does.
-
-        Args:
-            has_archive_left: the final `.nemo` is still to be written.
-            num_bytes: the checkpoint's size. It counts as at least as large as those that exist.
-            freed: bytes that will be deleted first.
-        """
-        archive = self.archive_bytes if has_archive_left else 0
-        if not is_global_rank_zero():
-            return None
-        there = [path for path in folder.glob("[!.]*") if is_complete(path)]
-        needed = max([num_bytes, *(sum(file.stat().st_size for file in path.rglob("*")) for path in there)])
-        free = free_bytes(folder) + freed
-        room = room_for_checkpoints(free, archive, self.export_bytes) if self.keeps_room else free
-        beside = " beside the final model" if self.keeps_room else ""
-        lack = f"it needs {size_in_words(needed)}, and {size_in_words(room)} are free{beside}"
-        return lack if room < needed else None
-
     def get_memory_ready(self) -> None:
         """Start allocating host memory for the current state, so that the first save need not."""
-        if self.is_expected and self.copies:
+        if self.has_room_for_copy:
             self._memory.begin_to_grow(_num_bytes_copied(self.trainer.lightning_module))
 
     def start(
-        self, folders: list[Path], obsolete: list[Path], weights_only: bool = False, is_last: bool = False,
-        has_archive_left: bool = False,
+        self, folders: list[Path], obsolete: list[Path], weights_only: bool, copies: bool,
+        check_size: Callable[[int], None],
     ) -> None:  # fmt: skip
         """Start writing the state, or a copy of it if `copies`. The previous save must have ended.
 
         Args:
             folders: final paths of the checkpoint, all with the same parent; they share their files.
             obsolete: checkpoints to remove once it is complete.
-            is_last: training has ended, and the caller waits for the save, so the state need not be copied.
-            has_archive_left: the final `.nemo` is still to be written, so its room has to stay free.
+            check_size: gets the checkpoint's bytes before anything is written, and raises OSError on every rank to
+                cancel the save.
 
         Raises:
             OSError: on every rank, if the disk is too full for it.
@@ -142,14 +102,14 @@ class BackgroundSave:
         raise_on_all_ranks(failure)
 
         def check_room(checkpoint: dict) -> None:
-            lack = self.lack_of_room(partial.parent, has_archive_left, stored_bytes(checkpoint))
-            with failing_on_all_ranks():
-                if lack is not None:
+            try:
+                check_size(stored_bytes(checkpoint))
+            except OSError:
+                if is_global_rank_zero():
                     shutil.rmtree(partial, ignore_errors=True)
-                    raise OSError(errno.ENOSPC, f"the checkpoint could not be written: {lack}")
+                raise
 
-        strategy = self.trainer.strategy
-        memory = self._memory if not is_last and self.copies else None
+        strategy, memory = self.trainer.strategy, self._memory if copies else None
         usual, host = strategy.checkpoint_io, _HostCheckpointIO(strategy.unwrapped_checkpoint_io, memory, check_room)
         strategy.checkpoint_io = host
         gc.disable()  # a collection over all the objects that NeMo imports can take longer than the copy

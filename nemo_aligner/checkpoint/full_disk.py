@@ -7,6 +7,7 @@ import secrets
 import tempfile
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,38 +25,52 @@ _POLL_S = 1.0
 _RETRY_S = 60.0  # even if no more space is reported, as the limit may be a quota
 
 
-def write_final_model(callback: Any, write: Callable[[], None], is_only_copy: bool) -> None:
-    """Call `write`, which writes the final `.nemo`, and deal with a full disk. Collective over all ranks.
+@dataclass(frozen=True)
+class FinalWrite:
+    """The write of a run's final `.nemo`.
 
-    Args:
-        callback: the `NeMoModelCheckpoint` callback.
-        is_only_copy: no checkpoint has the weights. A failed write is then repeated for a limited time, unless the run
-            is asked to stop, and after that the weights are written wherever there is room.
-
-    Raises:
-        ConfigError: if the disk stays too full, with the place of the newest weights.
+    Attributes:
+        needed: the free bytes that it needs.
+        last_checkpoint: the one from which the run would resume.
     """
-    path, save, deadline = Path(callback._format_nemo_checkpoint_name()), callback.background_save, None
-    while (error := _failure_of(write)) is not None:
-        needed, free = save.archive_bytes, free_bytes(path)
-        shortage = f"it needs {size_in_words(needed)}, and {size_in_words(free)} are free"
-        missing = f"{size_in_words(max(2**20, needed - free))} are missing" if free < needed else _OTHER_LIMITS
-        problem = f"{path} could not be written ({os.strerror(error.errno or errno.ENOSPC)}): {shortage}"
-        if deadline is None:
-            deadline = time.monotonic() + 60 * save.wait_minutes * is_only_copy
-            if is_only_copy and save.wait_minutes and not stop_signal.is_set():
-                log.warning(
-                    f"{problem}; {missing}. The trained weights are only in memory, so make room now: the run waits "
-                    f"for up to {save.wait_minutes:g} min (trainer.rs.disk_wait_minutes)"
-                )
-        if _wait_for_room(path, max(needed, free + 1), deadline):
-            continue
-        if is_only_copy and (rescued := _rescue(save.trainer, path.name)) is not None:
-            raise ConfigError(f"{problem}; the last model is in {rescued} instead: move it to a safe place") from error
-        lost = "the steps that no checkpoint has are lost; " * is_only_copy
-        last = callback.last_model_path.removesuffix(".ckpt")
-        again = f"resumes from its last checkpoint, {last}" if last else "trains from the start"
-        raise ConfigError(f"{problem}; {lost}make room, and start the same command again, which {again}") from error
+
+    trainer: Any
+    path: Path
+    needed: int
+    wait_minutes: float
+    last_checkpoint: Path | None
+
+    def run(self, write: Callable[[], None], is_only_copy: bool) -> None:
+        """Call `write`, which writes the archive, and deal with a full disk. Collective over all ranks.
+
+        Args:
+            is_only_copy: no checkpoint has the weights. A failed write is then repeated for a limited time, unless the
+                run is asked to stop, and after that the weights are written wherever there is room.
+
+        Raises:
+            ConfigError: if the disk stays too full, with the place of the newest weights.
+        """
+        path, needed, last, deadline = self.path, self.needed, self.last_checkpoint, None
+        while (error := _failure_of(write)) is not None:
+            free = free_bytes(path)
+            shortage = f"it needs {size_in_words(needed)}, and {size_in_words(free)} are free"
+            missing = f"{size_in_words(max(2**20, needed - free))} are missing" if free < needed else _OTHER_LIMITS
+            problem = f"{path} could not be written ({os.strerror(error.errno or errno.ENOSPC)}): {shortage}"
+            if deadline is None:
+                deadline = time.monotonic() + 60 * self.wait_minutes * is_only_copy
+                if is_only_copy and self.wait_minutes and not stop_signal.is_set():
+                    log.warning(
+                        f"{problem}; {missing}. The trained weights are only in memory, so make room now: the run "
+                        f"waits for up to {self.wait_minutes:g} min (trainer.rs.disk_wait_minutes)"
+                    )
+            if _wait_for_room(path, max(needed, free + 1), deadline):
+                continue
+            if is_only_copy and (rescued := _rescue(self.trainer, path.name)) is not None:
+                advice = f"the last model is in {rescued} instead: move it to a safe place"
+                raise ConfigError(f"{problem}; {advice}") from error
+            lost = "the steps that no checkpoint has are lost; " * is_only_copy
+            again = f"resumes from its last checkpoint, {last}" if last else "trains from the start"
+            raise ConfigError(f"{problem}; {lost}make room, and start the same command again, which {again}") from error
 
 
 def _failure_of(write: Callable[[], None]) -> OSError | None:

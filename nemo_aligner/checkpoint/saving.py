@@ -1,48 +1,83 @@
-"""Atomic training checkpoints, and the choice of the checkpoint to resume from.
+"""Owns a run's saves: its checkpoints, and its final `.nemo` archive.
 
-A checkpoint is a folder that megatron-core writes from all ranks. It is written under a temporary name, synced to disk
-and then renamed; only then is an older one removed. `background_save` implements the write; this module decides which
-checkpoints are written and when.
+`ranking.py` names a checkpoint and those that it replaces. `save_plan.py` decides what the disk has room for, and lists
+what is on it after each save. This module carries that plan out, and `background_save.py` writes a checkpoint.
 """
 
 import contextlib
-import copy
-import math
-from collections.abc import Iterator
-from functools import partial
+import errno
+import functools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+from weakref import proxy
 
-import torch
-from nemo.utils.callbacks import NeMoModelCheckpoint
 from nemo.utils.get_rank import is_global_rank_zero
 from nemo.utils.model_utils import ckpt_to_dir
 from omegaconf import OmegaConf
-from pytorch_lightning import Trainer
 
-from nemo_aligner.checkpoint.background_save import LAST_FILE, PARTIAL, BackgroundSave
-from nemo_aligner.checkpoint.full_disk import write_final_model
-from nemo_aligner.checkpoint.in_flight import COUNTERS, advance_save, failing_on_all_ranks, surviving_a_full_disk
-from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
+from nemo_aligner.checkpoint.background_save import PARTIAL, BackgroundSave, bytes_left_over, is_complete
+from nemo_aligner.checkpoint.final_archive import (
+    freed_by_deleting,
+    is_ahead_of_checkpoints,
+    is_current,
+    last_saved_step,
+    spare_bytes,
+    steps_in_archive,
+)
+from nemo_aligner.checkpoint.full_disk import FinalWrite
+from nemo_aligner.checkpoint.in_flight import CONTINUES, COUNTERS, Checkpoints, checkpoints_of, failing_on_all_ranks
+from nemo_aligner.checkpoint.ranking import Ranking
+from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint
+from nemo_aligner.checkpoint.room import archive_bytes, bundled_bytes, stored_bytes
+from nemo_aligner.checkpoint.save_plan import Action, Disk, plan_save
 from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
+from nemo_aligner.disk import DISK_IS_FULL, free_bytes, size_in_words
 from nemo_aligner.distributed.agreement import from_first_process
-from nemo_aligner.distributed.collectives import over_ranks
-from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 
-# Attributes in which Lightning's callback tracks the checkpoints that it has written.
-CALLBACK_STATE = (
-    "best_k_models", "kth_best_model_path", "kth_value", "best_model_path", "best_model_score", "last_model_path",
-)  # fmt: skip
+
+@dataclass(frozen=True)
+class SaveOptions:
+    """What a run's saves need to know beyond the settings of NeMo's callback.
+
+    Attributes:
+        keeps_room: checkpoints leave room for the archive and its export.
+        export_bytes: what the export needs on the disk of the checkpoints.
+        wait_minutes: how long the run's end waits for disk space, if its weights are only in memory.
+        may_copy: the run's memory plan has room for the copy of the state that a background save needs.
+        before_save: may add to the model's config.
+        on_saved: is called on rank 0 with the step of each complete checkpoint.
+    """
+
+    keeps_room: bool = True
+    export_bytes: int = 0
+    wait_minutes: float = 30.0
+    may_copy: bool = True
+    before_save: Callable[[], object] = lambda: None
+    on_saved: Callable[[int], object] = lambda step: None
+
+
+@dataclass
+class _Save:
+    """The state of one save."""
+
+    step: int
+    ranking: Ranking
+    is_end: bool
+    has_deleted_replaced: bool = False
 
 
 def custom_save_ckpt_func(
-    self, trainer, pl_module, monitor_candidates: dict, is_train_end: bool = False, save_top_only: bool = False
-) -> None:
+    self: Any, trainer: Any, pl_module: Any, monitor_candidates: dict, is_train_end: bool = False,
+    save_top_only: bool = False,
+) -> None:  # fmt: skip
     """Save the top-k and the last checkpoint through NeMo's checkpoint callback. Collective over all ranks.
 
-    On return both are on disk; within `saving_in_background` the writes are still in flight. A save that does not fit
-    beside the final model is reported as failed, the older checkpoints stay, and the run continues.
+    On return both are on disk; within the trainer's `fit` the writes are still in flight. A checkpoint that does not
+    fit beside the final model is skipped with a warning, and the older ones stay.
 
     Args:
         self: the `NeMoModelCheckpoint` callback.
@@ -53,217 +88,253 @@ def custom_save_ckpt_func(
 
     Raises:
         OSError: on every rank, if any rank could not write this checkpoint or the previous one.
-        ConfigError: the disk is too full for the final `.nemo`, and stays so; see `write_final_model`.
+        ConfigError: the disk is too full for the final `.nemo`, and stays so; see `FinalWrite`.
     """
-    advance_save(self, wait=True)
-    _before_save(self)
-    pl_module.rs_trainer_state = {
-        name: int(monitor_candidates[name]) for name in COUNTERS if name in monitor_candidates
-    }
-    if not hasattr(self, "background_save"):  # the script bound this function itself
-        self.background_save = BackgroundSave(trainer)
-    save, step = self.background_save, pl_module.rs_trainer_state.get("step")
-    save.is_last, has_archive = is_train_end, bool(self.save_nemo_on_train_end)
-    if is_train_end and has_archive and _needs_room_of_last(self):
-        # The last checkpoint may go only once newer weights are on disk.
-        write_final_model(self, partial(_end_training, self, trainer, pl_module, step), is_only_copy=True)
-        _discard_last(self)
-        _save(self, trainer, monitor_candidates, save_top_only, has_archive_left=False)
-        if is_global_rank_zero():
-            Path(self._format_nemo_checkpoint_name()).touch()  # or `is_current` would take it for an earlier end's
-        return
-    _save(self, trainer, monitor_candidates, save_top_only, has_archive_left=has_archive)
-    if is_train_end:
-        is_only_copy = save.has_failed or not self.save_last
-        write_final_model(self, partial(_end_training, self, trainer, pl_module, step), is_only_copy)
+    if not isinstance(checkpoints_of(self), RunCheckpoints):  # the script has bound this function itself
+        self.run_checkpoints = RunCheckpoints(self, trainer, pl_module)
+    self.run_checkpoints.save(monitor_candidates, is_train_end, save_top_only)
 
 
-def _save(callback, trainer: Trainer, monitor_candidates: dict, save_top_only: bool, has_archive_left: bool) -> None:
-    """Begin to write the top-k and the last checkpoint, and wait for that unless the save is in the background."""
-    save, monitor = callback.background_save, callback.monitor
-    save.has_failed = save.has_lost_best = False
-    save.callback_state = {name: copy.copy(getattr(callback, name)) for name in CALLBACK_STATE}
-    with _recording(callback) as (folders, obsolete):
-        why_not_ranked = _why_not_ranked(monitor, monitor_candidates)
-        if why_not_ranked is None:
-            callback._save_topk_checkpoint(trainer, monitor_candidates)
-        elif callback.save_top_k != 0:
-            is_unvalidated = not any(name.startswith("val_") for name in monitor_candidates)
-            names = ", ".join(sorted(monitor_candidates))
-            hint = "" if monitor in monitor_candidates else f"; the available metrics are {names}"
-            (log.info if is_unvalidated else log.warning)(
-                f"exp_manager.checkpoint_callback_params.monitor={monitor} {why_not_ranked} in this step, so this "
-                f"checkpoint is not ranked by it{hint}"
+class RunCheckpoints(Checkpoints):
+    """The saves of a run with NeMo's checkpoint callback. Its methods are collective over all ranks.
+
+    Args:
+        best_can_resume: False leaves the optimizer's state out of the best checkpoints, where there is a last one.
+    """
+
+    def __init__(self, callback: Any, trainer: Any, model: Any, best_can_resume: bool = True):
+        super().__init__(callback)
+        self.options = SaveOptions()
+        self._trainer, self._model, self._writer = trainer, model, BackgroundSave(trainer, best_can_resume)
+        self._save = _Save(0, Ranking({}), is_end=False)
+        self._unsaved_best: tuple[int, float] | None = None  # the step and the score of a best model that was skipped
+
+    def save(self, candidates: dict, is_end: bool = False, save_top_only: bool = False) -> None:
+        """Write a checkpoint and, if `is_end`, the final archive; see `custom_save_ckpt_func`."""
+        self.advance(wait=True)
+        self.options.before_save()
+        self._model.rs_trainer_state = {name: int(candidates[name]) for name in COUNTERS if name in candidates}
+        ranking = Ranking.of(self._callback, self._trainer, candidates, save_top_only)
+        self._save, self.has_failed = _Save(self._model.rs_trainer_state.get("step", 0), ranking, is_end), False
+        disk = self._measure_disk()
+        for action in plan_save(disk, is_end, self._wants_best):
+            if action is Action.WRITE_CHECKPOINT and ranking.folders:
+                self._write_checkpoint()
+            elif action is Action.SKIP_CHECKPOINT:
+                self._give_up_checkpoint(_lack_of_room(disk))
+            elif action is Action.DELETE_REPLACED:
+                self._delete_replaced()
+            elif action is Action.DELETE_ARCHIVE:
+                self._delete_spare_archive()
+            elif action is Action.WRITE_LAST_MODEL:
+                self._final_write().run(self._write_last_model, is_only_copy=True)
+            elif action is Action.WRITE_RESULT:
+                self._write_result()
+
+    def advance(self, wait: bool = False) -> None:
+        if not self._writer.is_pending:
+            if self._is_expected and self.options.may_copy and (self.keeps_last or self._callback.save_top_k):
+                self._writer.get_memory_ready()
+            return
+        with self._surviving_a_full_disk():
+            self._writer.advance(wait)
+            if not self._writer.is_pending and is_global_rank_zero():
+                for logger in self._trainer.loggers:
+                    logger.after_save_checkpoint(proxy(self._callback))
+                self.options.on_saved(self._save.step)
+
+    def finish(self) -> None:
+        """Write the final archive if it is missing, is of an earlier end, or has the last model in place of the best.
+
+        Raises:
+            ConfigError: the disk is too full for it.
+        """
+        path, wants_best = self._archive, self._wants_best
+        if not self._callback.save_nemo_on_train_end:
+            return
+        if from_first_process(lambda: is_current(path, wants_best) or is_ahead_of_checkpoints(path)):
+            return
+        self.options.before_save()
+        self._save = _Save(from_first_process(lambda: last_saved_step(path) or 0), Ranking({}), is_end=True)
+        needed = self._archive_bytes
+        if from_first_process(lambda: free_bytes(path) < needed):
+            self._delete_spare_archive()
+        has_best = wants_best and self._callback.best_model_path
+        self._final_write().run(self._write_best_model if has_best else self._write_last_model, is_only_copy=False)
+
+    def archive_would_keep(self, step: int) -> bool:
+        writes_archive = bool(self._callback.save_nemo_on_train_end)
+        return writes_archive and from_first_process(lambda: step > steps_in_archive(self._archive))
+
+    def where_is_model(self) -> str:
+        if self.has_failed and self._save.is_end:
+            return f"the model is in {self._archive}; the same command repeats the unsaved steps"
+        if self.keeps_last and self._callback.last_model_path:
+            return CONTINUES
+        if not self.keeps_last and self._callback.save_nemo_on_train_end:
+            return f"the model is in {self._archive}"
+        return "its last state is not saved"
+
+    # Measuring
+
+    @property
+    def _archive(self) -> Path:
+        return Path(self._callback._format_nemo_checkpoint_name())
+
+    @property
+    def _wants_best(self) -> bool:
+        return bool(self._callback.save_best_model and self._callback.save_nemo_on_train_end)
+
+    @functools.cached_property
+    def _archive_bytes(self) -> int:
+        bundled = bundled_bytes(getattr(self._model, "restored_from", None))
+        return archive_bytes(stored_bytes(self._model.sharded_state_dict()), bundled)
+
+    def _replaced(self) -> list[Path]:
+        """Return the existing checkpoints in the run's folder that this save replaces."""
+        paths, folder = {*self._save.ranking.obsolete, *self._save.ranking.folders}, self._archive.parent.resolve()
+        return [path for path in paths if path.is_dir() and path.parent.resolve() == folder]
+
+    def _measure_disk(self, checkpoint_bytes: int = 0) -> Disk:
+        """Return rank 0's view of the disk. The new checkpoint counts as at least as large as those that exist."""
+        archive, needed = self._archive, self._archive_bytes if self._callback.save_nemo_on_train_end else 0
+
+        def measure() -> Disk:
+            existing = filter(is_complete, archive.parent.glob("[!.]*") if self._save.ranking.folders else ())
+            sizes = [sum(file.stat().st_size for file in path.rglob("*")) for path in existing]
+            is_outdated = needed and archive.is_file() and steps_in_archive(archive) <= self._save.step
+            is_outdated = is_outdated and self.keeps_last  # or the new checkpoint may not make the archive spare
+            return Disk(
+                free=free_bytes(archive) + bytes_left_over(archive.parent),
+                checkpoint=max([checkpoint_bytes, *sizes]),
+                replaced=freed_by_deleting(*self._replaced()),
+                archive=needed,
+                export=self.options.export_bytes,
+                old_archive=freed_by_deleting(archive) if is_outdated else 0,
+                is_old_archive_spare=bool(is_outdated and spare_bytes(archive)),
+                keeps_room=self.options.keeps_room,
             )
-        if not save_top_only:
-            # Lightning would put a zero in the name for a missing metric.
-            callback._save_last_checkpoint(trainer, {monitor: torch.tensor(float("nan")), **monitor_candidates})
-    if folders:
-        with surviving_a_full_disk(callback):
-            save.start(folders, obsolete, callback.save_weights_only, save.is_last, has_archive_left)
-    if save.is_last or not save.is_in_background or not save.copies:
-        advance_save(callback, wait=True)
 
+        return from_first_process(measure)
 
-def _end_training(callback, trainer: Trainer, pl_module, step: int | None) -> None:
-    """Write the final `.nemo` through the callback's end hook. It may be repeated after a failure."""
-    if callback.save_best_model and callback.save_nemo_on_train_end:
-        _write_archive(callback, pl_module, step)
-        return
-    _note_step(pl_module, step)
-    # Keep the hook from saving once more, with metrics of Lightning's loop, which does not run here.
-    callback._last_checkpoint_saved = callback._last_checkpoint_saved or callback.last_model_path or "none"
-    before = trainer.val_check_interval, callback._enable_version_counter
-    trainer.val_check_interval, callback._enable_version_counter = 0, False  # it would rename an earlier archive first
-    try:
-        callback.on_train_end(trainer, pl_module)
-    finally:
-        trainer.val_check_interval, callback._enable_version_counter = before
+    # Checkpoints
 
+    def _write_checkpoint(self) -> None:
+        """Begin to write the checkpoint, and wait for that unless training can go on meanwhile."""
+        save = self._save
 
-def _needs_room_of_last(callback: NeMoModelCheckpoint) -> bool:
-    """Return whether the final checkpoint fits only in place of the last one. Collective over all ranks."""
-    if not callback.last_model_path or callback.save_best_model:  # whose archive may have older weights
-        return False
-    last, folder, save = ckpt_to_dir(callback.last_model_path), Path(callback.dirpath), callback.background_save
-    files = [file.stat() for file in last.rglob("*")] if last.parent.resolve() == folder.resolve() else []
-    freed = sum(status.st_size for status in files if status.st_nlink == 1)  # the best checkpoint may share files
-    now, without_last = (save.lack_of_room(folder, has_archive_left=True, freed=each) for each in (0, freed))
-    return over_ranks("MAX", int(now is not None and without_last is None)) == 1
+        def check_size(num_bytes: int) -> None:  # the size of a run's first checkpoint is known only now
+            if not save.has_deleted_replaced and not (disk := self._measure_disk(num_bytes)).checkpoint_fits:
+                raise _lack_of_room(disk)
 
+        copies = not save.is_end and self.options.may_copy and self._writer.has_room_for_copy
+        with self._surviving_a_full_disk():
+            weights_only = self._callback.save_weights_only
+            self._writer.start(save.ranking.folders, save.ranking.obsolete, weights_only, copies, check_size)
+        if not (copies and self.is_in_background) and self._writer.is_pending:
+            self.advance(wait=True)
 
-def _discard_last(callback: NeMoModelCheckpoint) -> None:
-    """Move the last checkpoint among the incomplete ones, which the next save deletes first. Collective."""
-    last, callback.last_model_path = ckpt_to_dir(callback.last_model_path), ""
-    with failing_on_all_ranks():
-        if is_global_rank_zero():
-            (last.parent / PARTIAL).mkdir(exist_ok=True)
-            last.rename(last.parent / PARTIAL / f".{last.name}")
-
-
-def is_ahead_of_archive(self, step: int) -> bool:
-    """Return whether the run writes a final `.nemo`, and has none of this or a later step. Collective over all ranks.
-
-    Args:
-        self: the `NeMoModelCheckpoint` callback.
-    """
-    path = Path(self._format_nemo_checkpoint_name())
-    return bool(self.save_nemo_on_train_end) and from_first_process(lambda: step > steps_in_archive(path))
-
-
-def is_ahead_of_checkpoints(archive: Path) -> bool:
-    """Return whether a run's `.nemo` has a later step than any checkpoint beside it, as after a full disk."""
-    return steps_in_archive(archive) > (_last_step(archive) or 0)
-
-
-def steps_in_archive(archive: Path) -> int:
-    """Return the steps that a run had done when it wrote its final `.nemo`; 0 if that is missing or does not say."""
-    try:
-        return step_of_archive(archive, RUN_STEP) or 0
-    except ConfigError:
-        return 0
-
-
-def _before_save(callback: NeMoModelCheckpoint) -> None:
-    """Call the callback's `before_save`, if it has one, which may add to the model's config."""
-    if (before_save := getattr(callback, "before_save", None)) is not None:
-        before_save()
-
-
-def _note_step(pl_module, step: int | None) -> None:
-    if "rs" in pl_module.cfg:
-        OmegaConf.update(pl_module.cfg, RUN_STEP, step, force_add=True)
-
-
-def _write_archive(callback: NeMoModelCheckpoint, pl_module, step: int | None) -> None:
-    """Write the final `.nemo`: of the last model or, with `save_best_model`, of the best that was kept.
-
-    NeMo would load the best into the model for that, with the optimizer's state. Collective over all ranks.
-    """
-    path, best, save = callback._format_nemo_checkpoint_name(), callback.best_model_path, callback.background_save
-    if not (callback.save_best_model and best) or (save.has_lost_best and save.is_last):
-        _note_step(pl_module, step)
-        pl_module.save_to(path)
-        return
-    failure = None
-    if is_global_rank_zero():
+    @contextlib.contextmanager
+    def _surviving_a_full_disk(self) -> Iterator[None]:
         try:
-            write_archive(ckpt_to_dir(best), Path(path), like=pl_module.restored_from, run_step=step)
-        except Exception as error:
-            failure = error
-    raise_on_all_ranks(failure)
+            yield
+        except OSError as error:
+            self._give_up_checkpoint(error)
+
+    def _give_up_checkpoint(self, error: OSError) -> None:
+        """Take the checkpoint out of the ranking. Warn if the disk is full, and raise any other `error`."""
+        save, callback = self._save, self._callback
+        if save.ranking.is_best and callback.monitor and self._is_better_than_unsaved(callback.best_model_score):
+            self._unsaved_best = save.step, float(callback.best_model_score)
+        save.ranking.undo(callback, save.has_deleted_replaced)
+        self.has_failed = True
+        if error.errno not in DISK_IS_FULL:
+            raise error
+        since = f"since {Path(callback.last_model_path).stem}" if callback.last_model_path else "so far"
+        risk = f"a crash would now lose the steps {since}"
+        risk += ", and this step cannot be kept as the best" * save.ranking.is_best
+        if save.is_end:
+            risk = f"this run cannot be continued without repeating the steps {since}"
+        if is_global_rank_zero():
+            log.warning(f"{error.strerror}; {risk}")
+
+    def _is_better_than_unsaved(self, score: Any) -> bool:
+        sign = -1 if self._callback.mode == "min" else 1
+        return self._unsaved_best is None or sign * float(score) >= sign * self._unsaved_best[1]
+
+    def _delete_replaced(self) -> None:
+        """Move the checkpoints that this save replaces among the incomplete ones, which the writer deletes first."""
+        self._save.has_deleted_replaced = True
+        with failing_on_all_ranks():
+            for path in self._replaced() if is_global_rank_zero() else ():
+                (path.parent / PARTIAL).mkdir(exist_ok=True)
+                path.rename(path.parent / PARTIAL / f".{path.name}")
+
+    # The archive
+
+    def _delete_spare_archive(self) -> None:
+        with failing_on_all_ranks():
+            if is_global_rank_zero() and spare_bytes(self._archive):
+                self._archive.unlink()
+
+    def _final_write(self) -> FinalWrite:
+        last = newest_complete_checkpoint(self._archive.parent, settles=False)
+        return FinalWrite(self._trainer, self._archive, self._archive_bytes, self.options.wait_minutes, last)
+
+    def _write_result(self) -> None:
+        """Write the archive with the last model or the best that is left, and say if that is not the best of all."""
+        save, callback, unsaved = self._save, self._callback, self._unsaved_best
+        is_in_archive = self.has_failed and save.has_deleted_replaced  # which has the only copy of the last model
+        is_last_the_best = not callback.best_model_path or (self.has_failed and save.ranking.is_best)
+        takes_checkpoint = self._wants_best and not is_last_the_best and not is_in_archive
+        if not is_in_archive:
+            write = self._write_best_model if takes_checkpoint else self._write_last_model
+            self._final_write().run(write, is_only_copy=self.has_failed or not self.keeps_last)
+        if not (self._wants_best and is_global_rank_zero()):
+            return
+        step = step_of_archive(self._archive) or save.step
+        is_surpassed = takes_checkpoint and self._is_better_than_unsaved(callback.best_model_score)
+        if is_in_archive and not is_last_the_best:
+            log.warning(
+                f"{self._archive} has step {step} in place of the best model, because no checkpoint has that step; the "
+                f"best is in {ckpt_to_dir(callback.best_model_path)}"
+            )
+        elif unsaved and unsaved[0] != step and not is_surpassed:
+            log.warning(
+                f"{self._archive} has step {step} in place of the best step, {unsaved[0]}, because the disk had no "
+                "room for the checkpoint of that step"
+            )
+
+    def _write_best_model(self) -> None:
+        """Copy the best checkpoint's model into the archive. NeMo would load it first, with the optimizer's state."""
+        failure = None
+        if is_global_rank_zero():
+            best = ckpt_to_dir(self._callback.best_model_path)
+            try:
+                write_archive(best, self._archive, like=self._model.restored_from, run_step=self._save.step)
+            except Exception as error:
+                failure = error
+        raise_on_all_ranks(failure)
+
+    def _write_last_model(self) -> None:
+        """Write the model in memory to the archive, through the callback's end hook."""
+        callback, trainer = self._callback, self._trainer
+        if "rs" in self._model.cfg:
+            OmegaConf.update(self._model.cfg, RUN_STEP, self._save.step or None, force_add=True)
+        # The hook must not save with the metrics of Lightning's loop, load the best model, or rename the old archive.
+        callback._last_checkpoint_saved = callback._last_checkpoint_saved or callback.last_model_path or "none"
+        before = trainer.val_check_interval, callback.save_best_model, callback._enable_version_counter
+        loads_best = callback.save_best_model and not self._wants_best  # for a script that then saves the model itself
+        trainer.val_check_interval, callback.save_best_model, callback._enable_version_counter = 0, loads_best, False
+        try:
+            callback.on_train_end(trainer, self._model)
+        finally:
+            trainer.val_check_interval, callback.save_best_model, callback._enable_version_counter = before
 
 
-def _why_not_ranked(monitor: str | None, candidates: dict) -> str | None:
-    if monitor is None:
-        return None
-    if monitor not in candidates:
-        return "was not measured"
-    value = float(candidates[monitor])
-    # NeMo parses the value from the checkpoint's name, and a value without digits would crash every later start.
-    return None if math.isfinite(value) else f"is {value}"
-
-
-def is_current(archive: Path, holds_best: bool) -> bool:
-    """Whether the last end of a run has left its `.nemo`, with the best model or with the last."""
-    last_saved = max((file.stat().st_mtime for file in archive.parent.glob(f"*/{LAST_FILE}")), default=0)
-    if not archive.exists() or archive.stat().st_mtime < last_saved:
-        return False
-    try:
-        is_of_last_step = step_of_archive(archive, RUN_STEP) in (None, _last_step(archive))  # a copy has other times
-        return is_of_last_step and (step_of_archive(archive) is not None) == holds_best
-    except ConfigError:  # it is damaged
-        return False
-
-
-def _last_step(archive: Path) -> int | None:
-    """Return the step of the newest checkpoint beside a run's `.nemo`; None if there is none."""
-    last = newest_complete_checkpoint(archive.parent, settles=False)
-    return None if last is None else read_counters(last)["step"]
-
-
-def write_missing_archive(self, pl_module) -> None:
-    """Write the final `.nemo` if the run was killed after its last checkpoint but before the `.nemo`.
-
-    One that is older than the last checkpoint is from an earlier end of the run, as is one that holds the last model
-    where the best is wanted, or the reverse.
-
-    Collective over all ranks.
-
-    Args:
-        self: the `NeMoModelCheckpoint` callback.
-
-    Raises:
-        ConfigError: the disk is too full for it; on rank 0 or on all ranks.
-    """
-    path = Path(self._format_nemo_checkpoint_name())
-    is_missing = [is_global_rank_zero() and self.save_nemo_on_train_end and not is_current(path, self.save_best_model)]
-    is_missing[0] = is_missing[0] and not is_ahead_of_checkpoints(path)
-    torch.distributed.broadcast_object_list(is_missing, src=0)
-    if is_missing[0]:
-        _before_save(self)
-        write_final_model(self, partial(_write_archive, self, pl_module, _last_step(path)), is_only_copy=False)
-
-
-@contextlib.contextmanager
-def _recording(callback: NeMoModelCheckpoint) -> Iterator[tuple[list[Path], list[Path]]]:
-    """Context manager in which the callback updates its state, but only lists what it would save and remove.
-
-    Disables the version counter: a checkpoint replaces an existing one of the same name.
-    """
-    folders, obsolete = [], []
-
-    def save(trainer, filepath: str) -> None:
-        folders.insert(0, ckpt_to_dir(filepath))
-        callback._last_checkpoint_saved = filepath
-
-    def remove(trainer, filepath: str) -> None:
-        obsolete.append(ckpt_to_dir(filepath))
-
-    callback._save_checkpoint, callback._remove_checkpoint = save, remove
-    version_counter, callback._enable_version_counter = callback._enable_version_counter, False
-    try:
-        yield folders, obsolete
-    finally:
-        del callback._save_checkpoint, callback._remove_checkpoint
-        callback._enable_version_counter = version_counter
+def _lack_of_room(disk: Disk) -> OSError:
+    """Return the error for a checkpoint that does not fit."""
+    lack = f"it needs {size_in_words(disk.checkpoint)}, and {size_in_words(disk.free)} are free"
+    if disk.checkpoint <= disk.free:
+        lack += ", but the final model would then not fit"
+    return OSError(errno.ENOSPC, f"the checkpoint could not be written: {lack}")

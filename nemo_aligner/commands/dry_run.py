@@ -16,7 +16,7 @@ from rich.console import Console
 
 from nemo_aligner.algorithms.own_answers import given_responses
 from nemo_aligner.chat.template import may_reason
-from nemo_aligner.commands.train import check_responses
+from nemo_aligner.commands.train import check_can_export, check_responses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.draft import Draft
@@ -101,6 +101,7 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
         write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)
+    check_can_export(config.values, output)
     converts = needs_conversion(request.model, request.folder)
     disk = DiskPlan.of(stored, config.values, output, converts)
     for line in disk.lines(is_brief=is_terminal):

@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
 import torch
 
-from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints, is_current, steps_in_archive
+from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints, is_current, steps_in_archive
 from nemo_aligner.commands.interruptions import ending_command
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -41,6 +42,7 @@ from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.template_check import check_targets
 from nemo_aligner.run.training import Supervisor, run
 from nemo_aligner.run.user_code import UserCode
+from nemo_aligner.settings import value_at
 from nemo_aligner.storage.claim import failing, report_displaced
 from nemo_aligner.storage.run_folder import RunFolder
 from nemo_aligner.terminal import show, waiting
@@ -82,6 +84,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         mention_usage(trained, folder.export_options.with_prompt)
         _export(folder, settings, archive)
         return
+    check_can_export(config, folder.output)
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
         _check_replacement(folder.archive, stored, settings)
     start = _Start(folder, stored, resolution, is_legacy, inputs)
@@ -192,6 +195,22 @@ def _write_folder(run: RunFolder, settings: RunSettings, base: Path, folder: Pat
     options = replace(run.export_options, rounding=settings.model.rs.rounding)
     nemo_to_hf.export(str(whole), str(folder), precision, lora, **asdict(options))
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))
+
+
+def check_can_export(config: Any, output: Path | None) -> None:
+    """Raise ConfigError if a setting turns off or moves the run's final archive, from which `output` is exported."""
+    kept = "exp_manager.checkpoint_callback_params"
+    switches, manager = ("exp_manager.create_checkpoint_callback", f"{kept}.save_nemo_on_train_end"), config.exp_manager
+    off = [f"{key}=False" for key in switches if not value_at(config, key, True)]
+    usual = {"dirpath": Path(manager.explicit_log_dir, "checkpoints"), "prefix": manager.name, "postfix": ".nemo"}
+    for name, value in usual.items():
+        if (given := value_at(config, f"{kept}.{name}")) and Path(given).resolve() != Path(value).resolve():
+            off.append(f"{kept}.{name}={given}")
+    if output is not None and off:
+        raise ConfigError(
+            f"--output is exported from the archive in the run's folder, which is not written with {off[0]}; leave out "
+            f"that setting. To write no checkpoints, set {kept}.save_top_k=0 and {kept}.save_last=False"
+        )
 
 
 def check_responses(request: TrainRequest, draft: Draft, model: Path) -> None:

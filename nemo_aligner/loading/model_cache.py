@@ -14,6 +14,7 @@ from huggingface_hub import constants
 from huggingface_hub.utils import WeakFileLock
 
 from nemo_aligner import convert, hf_weights
+from nemo_aligner.disk import free_bytes
 from nemo_aligner.hf_weights.quantization import quantization_in
 from nemo_aligner.loading.converting import NO_CHANGES, Changes, convert_apart
 from nemo_aligner.package_info import __version__
@@ -73,7 +74,7 @@ def cache_entry(source: Path, precision: str | None, changes: Changes = NO_CHANG
             (entry / name).unlink(missing_ok=True)
         for leftover in filter(Path.is_dir, entry.iterdir()):  # of a conversion that was killed
             shutil.rmtree(leftover, ignore_errors=True)
-        if shutil.disk_usage(cache).free < _FREE_SPACE_PER_BYTE * _unquantized_size(files, changes.base or source):
+        if free_bytes(cache) < _FREE_SPACE_PER_BYTE * _unquantized_size(files, changes.base or source):
             return None
         warnings = convert_apart(source, entry / _ARCHIVE, precision, changes)
         write_atomically(entry / _WARNINGS, json.dumps(warnings))

@@ -5,8 +5,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
-from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.configuration.run_settings import PRETRAINED
 from nemo_aligner.convert.export import nemo_to_hf

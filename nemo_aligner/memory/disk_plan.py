@@ -9,6 +9,7 @@ from typing import Any
 from huggingface_hub import constants
 
 from nemo_aligner.checkpoint.background_save import bytes_left_over
+from nemo_aligner.checkpoint.final_archive import spare_bytes
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint
 from nemo_aligner.checkpoint.room import archive_bytes, bundled_bytes, room_for_checkpoints
 from nemo_aligner.disk import are_on_one_disk, free_bytes, has_room, nearest_folder, size_in_words
@@ -123,7 +124,8 @@ class DiskPlan:
         """
         if not value_at(config, CHECK_DISK, True):
             return
-        left_over = bytes_left_over(self.folder)
+        old_archive = self.folder / f"{value_at(config, 'exp_manager.name')}.nemo"
+        left_over = bytes_left_over(self.folder) + (spare_bytes(old_archive) if self.archive else 0)
         free, final = free_bytes(self.folder) + left_over, self.archive
         if not final and value_at(config, f"{_KEPT}.save_last", True):
             final = self.checkpoint
@@ -149,7 +151,8 @@ class DiskPlan:
                     f"{self.output} needs {size_in_words(needed)}, and {size_in_words(for_export)} will be free "
                     "there: the run keeps its archive, but may be unable to export it unless you make room"
                 )
-        if (risk := self._risk(room := room_for_checkpoints(free, self.archive, self.export_beside_run))) is not None:
+        room = room_for_checkpoints(free, self.archive, self.export_beside_run)
+        if (risk := self._risk(free, room)) is not None:
             risk += "; --best can choose only among the saved steps" * bool(
                 value_at(config, f"{_KEPT}.save_best_model")
             )
@@ -158,13 +161,17 @@ class DiskPlan:
                 f"beside the final model: {risk}; {larger}"
             )
 
-    def _risk(self, room: float) -> str | None:
-        """Return what it means for the run that checkpoints have so many bytes; None if they suffice."""
-        has_checkpoint = newest_complete_checkpoint(self.folder, settles=False) is not None
-        if room < self.checkpoint:
-            if has_checkpoint:
+    def _risk(self, free: float, room: float) -> str | None:
+        """Return what it means for the run if so many bytes are `free`, and `room` of them beside the final model.
+
+        The result is None if they suffice.
+        """
+        if newest_complete_checkpoint(self.folder, settles=False) is not None:
+            if free < self.checkpoint:
                 return "this run will save no other before its end, so a crash would lose all new steps"
+            return None
+        if room < self.checkpoint:
             return "this run will save none, so it can be neither resumed nor extended"
-        if room < 2 * self.checkpoint + self.best and not has_checkpoint:
+        if room < self.checkpoint + self.best or free < 2 * self.checkpoint + self.best:
             return "some will be skipped, as each stays until the next is complete, so a crash may lose many steps"
         return None

@@ -257,6 +257,17 @@ def check_room(config: Mapping) -> None:
         )
 
 
+def has_room_for_checkpoint_copy(config: Mapping) -> bool:
+    """Return whether a run on CPUs has memory for the copy of its state that a background save needs.
+
+    For a run on GPUs this is True, as its host holds little else, and the save checks that memory itself.
+    """
+    run = Sizing.of(config)
+    needed = memory_of_run(config["model"], run)
+    peak = needed.in_training(tokens_at_a_time(run), run.streams) + needed.checkpoint // run.num_ranks
+    return needed.on_gpu or peak <= memory_there(run)
+
+
 def plan_in_words(run: Sizing) -> str:
     """Return the run's memory-saving settings as a text, such as "TP=2, activation checkpointing"; empty if none."""
     parts = [f"{name}={run[key]}" for name, key in (("TP", TP), ("PP", PP), ("EP", EP)) if run[key] != 1]

@@ -96,7 +96,7 @@ def unkept_best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 
     if int(kept[1]) not in rewards.index or rewards.max() <= max(rewards[int(kept[1])], rewards.iloc[-1]):
         return []
     name = step_name(rewards.idxmax(), num_sft_steps)
-    return [f"not kept   {name} had the highest reward, {rewards.max():.3f}, but is not the best checkpoint"]
+    return [f"not kept   {name} had the highest reward, {rewards.max():.3f}, but no checkpoint of it was saved"]
 
 
 def warm_up_in_words(heldout: pd.DataFrame, num_sft_steps: int) -> list[str]:

@@ -9,7 +9,7 @@ import pandas as pd
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
-from nemo_aligner.checkpoint.saving import is_ahead_of_checkpoints
+from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.command_advice import advised_command
 from nemo_aligner.configuration.command_line import read_config_file

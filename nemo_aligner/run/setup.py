@@ -17,10 +17,9 @@ from pytorch_lightning.trainer.trainer import Trainer
 
 from nemo_aligner.algorithms.progress import count_updates, data_position
 from nemo_aligner.algorithms.settings import RSSettings
-from nemo_aligner.checkpoint.background_save import BackgroundSave
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
-from nemo_aligner.checkpoint.saving import custom_save_ckpt_func, is_ahead_of_archive, write_missing_archive
+from nemo_aligner.checkpoint.saving import RunCheckpoints, custom_save_ckpt_func
 from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.configuration.config import resolve_in_place
 from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT
@@ -254,9 +253,6 @@ class FakeCheckpointCallback:
     def custom_save(self, *args, **kwargs) -> None:
         """Nothing to do."""
 
-    def write_missing_archive(self) -> None:
-        """Nothing to do."""
-
 
 def extract_optimizer_scheduler_from_ptl_model(ptl_model):
     """The raw optimizer and the scheduler (a `FakeScheduler` if there is none) that Lightning's set-up made."""
@@ -273,10 +269,8 @@ def add_custom_checkpoint_callback(ptl_trainer: Trainer, ptl_model, best_can_res
     """
     for callback in ptl_trainer.callbacks:
         if isinstance(callback, NeMoModelCheckpoint):
-            callback.background_save = BackgroundSave(ptl_trainer, best_can_resume)
+            callback.run_checkpoints = RunCheckpoints(callback, ptl_trainer, ptl_model, best_can_resume)
             callback.custom_save = functools.partial(custom_save_ckpt_func, callback, ptl_trainer, ptl_model)
-            callback.write_missing_archive = functools.partial(write_missing_archive, callback, ptl_model)
-            callback.is_ahead_of_archive = functools.partial(is_ahead_of_archive, callback)
             return callback
     return FakeCheckpointCallback()
 

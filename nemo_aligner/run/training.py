@@ -17,7 +17,9 @@ from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
 from nemo_aligner.checkpoint.archive import KEY
+from nemo_aligner.checkpoint.in_flight import checkpoints_of
 from nemo_aligner.checkpoint.resuming import check_can_resume, read_run_state
+from nemo_aligner.checkpoint.saving import RunCheckpoints, SaveOptions
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
 from nemo_aligner.compat.offline_wandb import repeat_curves
 from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -48,7 +50,7 @@ from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import archive_for_run
 from nemo_aligner.memory.disk_plan import DiskPlan
-from nemo_aligner.memory.plan import check_room
+from nemo_aligner.memory.plan import check_room, has_room_for_checkpoint_copy
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
@@ -235,9 +237,15 @@ def _train(
 ) -> bool:
     rs_trainer, log_dir = _set_up(config, for_nemo, trainer, user_code, supervisor)
     rs_trainer.monitor.rollout_log.sends_validation = bool(hosts.without_folder)
-    if (save := getattr(rs_trainer.ckpt_callback, "background_save", None)) is not None:
-        save.export_bytes, save.wait_minutes = disk.export_beside_run, config.settings.trainer.rs.disk_wait_minutes
-        save.keeps_room = config.settings.trainer.rs.check_disk
+    if isinstance(checkpoints := checkpoints_of(rs_trainer.ckpt_callback), RunCheckpoints):
+        checkpoints.options = SaveOptions(
+            keeps_room=config.settings.trainer.rs.check_disk,
+            export_bytes=disk.export_beside_run,
+            wait_minutes=config.settings.trainer.rs.disk_wait_minutes,
+            may_copy=from_first_process(lambda: has_room_for_checkpoint_copy(config.values)),
+            before_save=partial(_note_scores, rs_trainer),
+            on_saved=supervisor.saved,
+        )
     rs_trainer.fit()
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
@@ -245,6 +253,12 @@ def _train(
         show_results(config.settings, log_dir, rs_trainer, supervisor.output, supervisor.with_prompt)
     hosts.warn()
     return is_complete
+
+
+def _note_scores(rs_trainer: RSTrainer) -> None:
+    """Put the validation scores into the model's config, which rank 0 writes into checkpoints and the archive."""
+    if is_global_rank_zero():
+        OmegaConf.update(rs_trainer.model.cfg, SCORES, scores_in_words(rs_trainer), force_add=True)
 
 
 @waiting("loading the model")
@@ -278,7 +292,6 @@ def _set_up(
     del model._train_dl  # the dummy is no longer needed
     optimizer, scheduler = extract_optimizer_scheduler_from_ptl_model(model)
     ckpt_callback = add_custom_checkpoint_callback(trainer, model, settings.trainer.rs.best_can_resume)
-    ckpt_callback.on_saved = lambda: supervisor.saved(model.rs_trainer_state["step"])
     if resumed_state is not None and is_global_rank_zero():
         repeat_curves(trainer.loggers, partial(read_metrics, log_dir))
     logger.log_hyperparams(OmegaConf.to_container(cfg))
@@ -307,9 +320,6 @@ def _set_up(
     if resumed_state is not None:
         rs_trainer.load_state_dict(resumed_state)
     if is_global_rank_zero():
-        ckpt_callback.before_save = lambda: OmegaConf.update(
-            model.cfg, SCORES, scores_in_words(rs_trainer), force_add=True
-        )
         save_usage(model.cfg, log_dir, supervisor.output)
     if rs_trainer.given_responses is not None:
         rs_trainer.given_responses.is_counted = True

@@ -6,13 +6,13 @@ import json
 import os
 import resource
 import signal
-import types
 
 import pytest
 import torch
 
 from nemo_aligner.algorithms.prompt_batches import read_prompts
 from nemo_aligner.algorithms.step_store import UnscoredRollouts
+from nemo_aligner.checkpoint.in_flight import Checkpoints
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError
 from nemo_aligner.log import log
@@ -79,24 +79,21 @@ def test_a_run_leaves_its_model_however_it_ends_and_whatever_the_intervals(save_
     assert saves(trainer) == expected
 
 
-class SlowSave:
-    """A save that stays pending until it is waited for."""
-
-    is_pending = True
-    trainer = types.SimpleNamespace(loggers=[])
+class SlowSave(Checkpoints):
+    """Records how the trainer advances its saves."""
 
     def __init__(self, events):
+        super().__init__(None)
         self.events = events
 
-    def advance(self, wait):
+    def advance(self, wait=False):
         self.events.append("save awaited" if wait else "save looked at")
-        self.is_pending = not wait
 
 
 def test_a_save_under_way_is_looked_at_often_and_awaited_at_the_end():
     trainer = make_trainer(max_steps=1, gbs=1)
     events = trainer.model.events
-    trainer.ckpt_callback.background_save = SlowSave(events)
+    trainer.ckpt_callback.run_checkpoints = SlowSave(events)
     trainer.fit()
     # two micro-batches are generated, then rewards awaited, as on all replicas; one row is trained on at a time
     kinds = ("infer", "reward awaited", "loss", "save looked at", "save awaited")
@@ -294,9 +291,8 @@ def test_ctrl_c_while_training_ends_the_run_behind_that_step(tmp_path, monkeypat
 def test_a_save_that_failed_is_tried_again_before_the_end(tmp_path):
     trainer = make_trainer(rm=FlakyReward({3}), rollout_dir=tmp_path, answers=ANSWERS, k=2, val_check_interval=1,
                            save_interval=1)  # fmt: skip
-    trainer.ckpt_callback.background_save = SlowSave([])
-    trainer.ckpt_callback.background_save.advance = lambda wait: None
-    trainer.ckpt_callback.background_save.has_failed = True  # for example, on a full disk
+    trainer.ckpt_callback.run_checkpoints = SlowSave([])
+    trainer.ckpt_callback.run_checkpoints.has_failed = True  # for example, on a full disk
     with pytest.raises(RewardError):
         trainer.fit()
     assert [int(saved["step"]) for saved, _ in trainer.ckpt_callback.saved] == [1, 1]

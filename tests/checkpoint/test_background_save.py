@@ -18,11 +18,12 @@ from megatron.core.dist_checkpointing.strategies import filesystem_async
 from nemo.utils import AppState, exp_manager
 from torch.distributed.checkpoint.api import CheckpointException
 
-from nemo_aligner.checkpoint import background_save, full_disk, model_part, resuming, saving
-from nemo_aligner.checkpoint.background_save import PARTIAL, BackgroundSave, HostMemory, is_complete
-from nemo_aligner.checkpoint.in_flight import COUNTERS, advance_save, failing_on_all_ranks, saving_in_background
+from nemo_aligner.checkpoint import background_save, final_archive, full_disk, model_part, resuming, saving
+from nemo_aligner.checkpoint.background_save import PARTIAL, HostMemory, is_complete
+from nemo_aligner.checkpoint.in_flight import COUNTERS, failing_on_all_ranks
+from nemo_aligner.checkpoint.in_flight import Checkpoints as Saves
+from nemo_aligner.checkpoint.ranking import CALLBACK_STATE
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from nemo_aligner.checkpoint.saving import CALLBACK_STATE
 from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.compat.nemo import archive_writer
@@ -31,13 +32,13 @@ from nemo_aligner.log import log
 from nemo_aligner.run.policy import load_policy
 from tests.support.checkpoints import Checkpoints, build
 from tests.support.saving import OVERRIDES
+from tests.support.small_disks import bytes_in
 
 
 @pytest.fixture(scope="module")
 def tiny_run(tiny_nemo, tmp_path_factory):
     before = dict(vars(AppState()))  # NeMo's experiment manager stores the run's folder there
     run = Checkpoints(*build(tiny_nemo, tmp_path_factory.mktemp("run"), OVERRIDES))
-    run.empty_books = {name: getattr(run.callback, name) for name in CALLBACK_STATE}
     yield run
     vars(AppState()).clear()
     vars(AppState()).update(before)
@@ -46,9 +47,7 @@ def tiny_run(tiny_nemo, tmp_path_factory):
 @pytest.fixture
 def run(tiny_run, tmp_path):
     """A run that has saved nothing yet, and saves to `tmp_path`."""
-    tiny_run.callback.dirpath = str(tmp_path)
-    vars(tiny_run.callback).update(tiny_run.empty_books, best_k_models={})
-    tiny_run.step = 0
+    tiny_run.start_over(tmp_path)
     return tiny_run
 
 
@@ -79,11 +78,11 @@ def names(folder: Path) -> set[str]:
 
 def test_the_checkpoint_holds_the_state_of_its_moment_and_appears_when_it_is_written(run, disk, tmp_path):
     saved = [tensor.clone() for tensor in run.state()]
-    with saving_in_background(run.callback):
+    with run.saves.in_background():
         run.save(val_global_rewards=0.0)
         for tensor in run.state():
             tensor.add_(1)  # as an optimizer does, in place
-        advance_save(run.callback)
+        run.saves.advance()
         assert names(tmp_path) == set()
         disk.may_write.set()
     assert names(tmp_path) == {"1", "1-last"} and not (tmp_path / PARTIAL).exists()
@@ -116,7 +115,7 @@ def test_the_best_and_the_last_checkpoint_share_their_files(run, tmp_path, monke
 
 
 def test_the_best_checkpoint_may_hold_the_model_alone(run, tmp_path, monkeypatch, tiny_nemo):
-    monkeypatch.setattr(run.callback, "background_save", BackgroundSave(run.trainer, best_can_resume=False))
+    run.forget_saves(best_can_resume=False)
     weights = {name: weight.clone() for name, weight in run.model.state_dict().items() if weight is not None}
     run.save(val_global_rewards=1.0)
     best, last = sorted(tmp_path.glob("[!.]*"))
@@ -142,7 +141,7 @@ def test_the_best_checkpoint_may_hold_the_model_alone(run, tmp_path, monkeypatch
 @pytest.mark.parametrize("best_can_resume", [True, False])
 @pytest.mark.slow
 def test_the_final_archive_holds_the_last_model_or_the_best(run, tmp_path, monkeypatch, best_can_resume):
-    monkeypatch.setattr(run.callback, "background_save", BackgroundSave(run.trainer, best_can_resume))
+    run.forget_saves(best_can_resume)
     monkeypatch.setattr(run.callback, "save_best_model", True)
     archive = Path(run.callback._format_nemo_checkpoint_name())
     run.save(val_global_rewards=1.0)
@@ -150,10 +149,10 @@ def test_the_final_archive_holds_the_last_model_or_the_best(run, tmp_path, monke
     run.save(val_global_rewards=0.0, is_train_end=True)
     assert step_of_archive(archive) == 1 and all(map(torch.equal, run.state(), before))
     written = archive.stat()
-    run.callback.write_missing_archive()
+    run.saves.finish()
     assert (archive.stat().st_ino, archive.stat().st_mtime_ns) == (written.st_ino, written.st_mtime_ns)
     run.callback.save_best_model = False  # the same command, now without --best
-    run.callback.write_missing_archive()
+    run.saves.finish()
     assert step_of_archive(archive) is None
 
 
@@ -161,7 +160,7 @@ def test_the_one_before_goes_only_when_the_next_is_there(run, disk, tmp_path):
     disk.may_write.set()
     run.save(val_global_rewards=0.0)
     disk.may_write.clear()
-    with saving_in_background(run.callback):
+    with run.saves.in_background():
         run.save(val_global_rewards=1.0)
         assert names(tmp_path) == {"1", "1-last"}
         disk.may_write.set()
@@ -208,14 +207,14 @@ def test_a_save_whose_reward_is_no_number_is_not_among_the_best(run, tmp_path, m
 
 
 def test_memory_for_the_host_copy_is_got_before_the_first_save_and_kept(tiny_run, run, monkeypatch):
-    save = tiny_run.callback.background_save = BackgroundSave(tiny_run.trainer)
+    save = run.saves._writer
     with monkeypatch.context() as nothing_is_kept:
         nothing_is_kept.setattr(run.callback, "save_last", False)
         nothing_is_kept.setattr(run.callback, "save_top_k", 0)
-        advance_save(run.callback)
+        run.saves.advance()
         save._memory.rewind()
         assert save._memory.pieces == []
-    advance_save(run.callback)  # as after an optimizer step
+    run.saves.advance()  # as after an optimizer step
     save._memory.rewind()
     pieces = list(save._memory.pieces)
     needed = sum(-(-tensor.nbytes // 64) * 64 for tensor in run.state())
@@ -225,12 +224,13 @@ def test_memory_for_the_host_copy_is_got_before_the_first_save_and_kept(tiny_run
     assert all(map(operator.is_, save._memory.pieces, pieces)) and len(save._memory.pieces) == 1
 
 
-def test_where_the_host_has_no_room_for_a_copy_a_save_returns_when_it_is_written(run, tmp_path, monkeypatch):
-    monkeypatch.setattr(background_save, "host_memory", lambda: 0)
-    save = BackgroundSave(run.trainer)
-    monkeypatch.setattr(run.callback, "background_save", save)
+@pytest.mark.parametrize(("memory", "may_copy"), [(0, True), (2**40, False)])
+def test_without_room_for_a_copy_a_save_returns_when_it_is_written(run, tmp_path, monkeypatch, memory, may_copy):
+    monkeypatch.setattr(background_save, "host_memory", lambda: memory)
+    run.forget_saves(may_copy=may_copy)
+    save = run.saves._writer
     saved = [tensor.clone() for tensor in run.state()]
-    with saving_in_background(run.callback):
+    with run.saves.in_background():
         run.save(val_global_rewards=0.0)
         assert names(tmp_path) == {"1", "1-last"}
         for tensor in run.state():
@@ -241,11 +241,10 @@ def test_where_the_host_has_no_room_for_a_copy_a_save_returns_when_it_is_written
 
 
 def test_a_run_that_saves_only_at_its_end_does_not_copy_its_state(run, tmp_path, monkeypatch):
-    save = BackgroundSave(run.trainer)
-    monkeypatch.setattr(run.callback, "background_save", save)
+    save = run.saves._writer
     monkeypatch.setattr(run.callback, "save_nemo_on_train_end", False)
     saved = [tensor.clone() for tensor in run.state()]
-    with saving_in_background(run.callback, is_expected=False):
+    with run.saves.in_background(is_expected=False):
         run.save(val_global_rewards=0.0, is_train_end=True)
         assert names(tmp_path) == {"1", "1-last"}
         for tensor in run.state():
@@ -348,7 +347,7 @@ def test_a_full_disk_leaves_the_checkpoints_and_the_books_as_they_were(run, tmp_
     def fail(*args, **kwargs):
         raise FULL
 
-    with monkeypatch.context() as full, saving_in_background(run.callback):
+    with monkeypatch.context() as full, run.saves.in_background():
         if where == "_write_item":
             full.setattr(filesystem_async, "_write_item", fail)
         elif where == "common.pt":
@@ -361,7 +360,7 @@ def test_a_full_disk_leaves_the_checkpoints_and_the_books_as_they_were(run, tmp_
         else:
             full.setattr(background_save, "save_config", fail)
         run.save(val_global_rewards=1.0)
-        advance_save(run.callback, wait=True)
+        run.saves.advance(wait=True)
     assert names(tmp_path) == {"1", "1-last"} and not (tmp_path / PARTIAL).exists()
     assert {name: getattr(run.callback, name) for name in CALLBACK_STATE} == books
     (line,) = complaints
@@ -388,12 +387,12 @@ def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp
         else:
             full.setattr(shutil, "move", fail)
         with pytest.raises(ConfigError) as refused:
-            run.callback.write_missing_archive()
+            run.saves.finish()
     message, archive = str(refused.value), run.callback._format_nemo_checkpoint_name()
     assert message.startswith(f"{archive} could not be written (") and "\n" not in message
     assert "No space left on device" in message and message.endswith(f"checkpoint, {last}".removesuffix(".ckpt"))
     assert sorted(tmp_path.iterdir()) == before
-    run.callback.write_missing_archive()
+    run.saves.finish()
     assert sorted(tmp_path.iterdir()) == sorted([*before, Path(archive)])
 
 
@@ -407,15 +406,11 @@ def test_a_model_that_fits_nowhere_in_its_folder_is_saved_elsewhere(run, tmp_pat
         make_folder(path, *args, **kwargs)
 
     monkeypatch.setattr(Path, "mkdir", on_a_full_disk)
-    monkeypatch.setattr(run.callback.background_save, "wait_minutes", 0.01)
+    run.forget_saves(wait_minutes=0.01)
     with pytest.raises(ConfigError, match="the last model is in") as failure:
         run.callback.custom_save(monitor_candidates={"step": torch.tensor(1)}, is_train_end=True)
     (rescued,) = Path.cwd().iterdir()
     assert str(rescued) in str(failure.value) and step_of_archive(rescued, RUN_STEP) == 1
-
-
-def bytes_in(folder: Path) -> int:
-    return sum({(status := file.stat()).st_ino: status.st_size for file in folder.rglob("*")}.values())
 
 
 def limit_disk(monkeypatch, folder: Path, size: int) -> None:
@@ -432,37 +427,22 @@ def end(run, **metrics):
     return Path(run.callback._format_nemo_checkpoint_name())
 
 
-@pytest.mark.parametrize(
-    ("spare", "export", "is_saved"), [(0, 0, True), (-1, 0, False), (0, 9, False), (0, 2**40, True)]
-)
-def test_a_checkpoint_leaves_room_for_the_archive_and_for_an_export_that_fits(
-    run, tmp_path, monkeypatch, complaints, spare, export, is_saved
-):
-    run.save(val_global_rewards=0.0)
-    save, size = run.callback.background_save, bytes_in(next(tmp_path.glob("*-last")))
-    monkeypatch.setattr(save, "export_bytes", export)
-    monkeypatch.setattr(background_save, "free_bytes", lambda path: size + save.archive_bytes + spare)
-    run.save(val_global_rewards=1.0)
-    assert names(tmp_path) == ({"2", "2-last"} if is_saved else {"1", "1-last"}) and not (tmp_path / PARTIAL).exists()
-    assert len(complaints) == (not is_saved)
-
-
 def test_without_the_disk_check_a_checkpoint_may_take_all_free_space(run, tmp_path, monkeypatch):
     run.save(val_global_rewards=0.0)
     size = bytes_in(next(tmp_path.glob("*-last")))
-    monkeypatch.setattr(run.callback.background_save, "keeps_room", False)
-    monkeypatch.setattr(background_save, "free_bytes", lambda path: size)
+    run.forget_saves(keeps_room=False, export_bytes=1)
+    monkeypatch.setattr(saving, "free_bytes", lambda path: size)
     run.save(val_global_rewards=1.0)
     assert names(tmp_path) == {"2", "2-last"}
 
 
 def test_the_estimates_are_close_to_what_is_written(run, tmp_path, monkeypatch):
-    sizes, save = [], run.callback.background_save
-    monkeypatch.setattr(save, "lack_of_room", lambda folder, has_archive_left, size: sizes.append(size))
+    sizes, measure = [], run.saves._measure_disk
+    monkeypatch.setattr(run.saves, "_measure_disk", lambda size=0: sizes.append(size) or measure(size))
     run.save(val_global_rewards=0.0)
-    assert 0 < bytes_in(next(tmp_path.glob("*-last"))) - sizes[0] < 2**19
-    run.callback.write_missing_archive()
-    assert 0 < save.archive_bytes - Path(run.callback._format_nemo_checkpoint_name()).stat().st_size < 2**23
+    assert 0 < bytes_in(next(tmp_path.glob("*-last"))) - sizes[-1] < 2**19
+    run.saves.finish()
+    assert 0 < run.saves._archive_bytes - Path(run.callback._format_nemo_checkpoint_name()).stat().st_size < 2**23
 
 
 @pytest.mark.parametrize("archive_fails", [False, True])
@@ -471,15 +451,15 @@ def test_the_last_checkpoint_makes_room_only_once_the_archive_is_written(run, tm
         raise FULL
 
     run.save()
-    save = run.callback.background_save
-    limit_disk(monkeypatch, tmp_path, 3 * bytes_in(tmp_path) // 2 + save.archive_bytes)
-    monkeypatch.setattr(save, "wait_minutes", 0)
+    run.forget_saves(wait_minutes=0)
+    monkeypatch.setattr("nemo_aligner.checkpoint.room._LOGS", 0)  # or its room would hold a tiny checkpoint
+    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path) + run.saves._archive_bytes)
     if archive_fails:
         monkeypatch.setattr(archive_writer, "_move_content", fail)
         with pytest.raises(ConfigError, match=r"that no checkpoint has are lost; .*step=1-"):
             end(run)
     else:
-        assert saving.is_current(end(run), holds_best=False)
+        assert final_archive.is_current(end(run), holds_best=False)
     assert read_counters(newest_complete_checkpoint(tmp_path))["step"] == (1 if archive_fails else 2)
 
 
@@ -501,25 +481,25 @@ def test_the_end_waits_for_room_while_the_weights_are_only_in_memory(run, tmp_pa
 def test_best_means_the_last_model_if_that_is_better_and_has_no_checkpoint(run, tmp_path, monkeypatch):
     run.save(val_global_rewards=0.0)
     monkeypatch.setattr(run.callback, "save_best_model", True)
-    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path) + run.callback.background_save.archive_bytes)
+    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path))
     assert step_of_archive(end(run, val_global_rewards=-1.0)) == 1
     assert step_of_archive(end(run, val_global_rewards=1.0)) is None
 
 
 def test_an_archive_of_a_later_step_than_all_checkpoints_is_kept(run, tmp_path, monkeypatch):
     run.save(val_global_rewards=0.0)
-    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path) + run.callback.background_save.archive_bytes)
+    limit_disk(monkeypatch, tmp_path, bytes_in(tmp_path) + run.saves._archive_bytes)
     archive = end(run, val_global_rewards=-1.0)
-    run.callback.write_missing_archive()
-    assert step_of_archive(archive, RUN_STEP) == 2 and saving.is_ahead_of_checkpoints(archive)
+    run.saves.finish()
+    assert step_of_archive(archive, RUN_STEP) == 2 and final_archive.is_ahead_of_checkpoints(archive)
 
 
 def test_an_archive_of_an_earlier_step_is_written_again_whatever_its_time(run):
     run.save(val_global_rewards=0.0)
-    run.callback.write_missing_archive()
+    run.saves.finish()
     run.save(val_global_rewards=0.0)
     (archive := Path(run.callback._format_nemo_checkpoint_name())).touch()
-    run.callback.write_missing_archive()
+    run.saves.finish()
     assert step_of_archive(archive, RUN_STEP) == 2
 
 
@@ -531,10 +511,10 @@ def test_an_archive_from_before_the_last_checkpoint_is_written_again(run, tmp_pa
     run.save(val_global_rewards=0.0)
     archive.rename(run.callback._format_nemo_checkpoint_name())
     archive = Path(run.callback._format_nemo_checkpoint_name())
-    run.callback.write_missing_archive()
+    run.saves.finish()
     written = archive.stat()
     assert written.st_size > 0
-    run.callback.write_missing_archive()
+    run.saves.finish()
     assert (archive.stat().st_ino, archive.stat().st_mtime_ns) == (written.st_ino, written.st_mtime_ns)
 
 
@@ -552,11 +532,11 @@ def test_another_failure_ends_the_run_at_the_next_meeting(run, disk, tmp_path):
     disk.error = OSError(errno.EIO, "Input/output error")
     with (
         pytest.raises(OSError, match=r"could not be written: rank 0: .*Input/output error"),
-        saving_in_background(run.callback),
+        run.saves.in_background(),
     ):
         run.save(val_global_rewards=0.0)
         disk.may_write.set()
-        advance_save(run.callback, wait=True)
+        run.saves.advance(wait=True)
         raise AssertionError("went on")
     assert names(tmp_path) == set()
 
@@ -659,13 +639,10 @@ def test_what_is_not_a_checkpoint_s_fault_passes_through(error):
         assert caught.value is error
 
 
-class Save:
+class PendingSave(Saves):
     """A save that stays pending until it is waited for."""
 
-    is_pending = True
-    trainer = type("Trainer", (), {"loggers": []})
-
-    def advance(self, wait):
+    def advance(self, wait=False):
         self.is_pending = not wait
 
 
@@ -679,9 +656,8 @@ class KnownToAll(Exception):
 )
 def test_the_end_of_training_waits_for_the_save(run, monkeypatch, error, num_ranks, is_waited_for):
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: num_ranks)
-    callback = type("Callback", (), {})()
-    with contextlib.suppress(KnownToAll, KeyboardInterrupt), saving_in_background(callback, (KnownToAll,)):
-        callback.background_save = Save()
+    saves = PendingSave(None)
+    with contextlib.suppress(KnownToAll, KeyboardInterrupt), saves.in_background((KnownToAll,)):
         if error is not None:
             raise error
-    assert callback.background_save.is_pending != is_waited_for
+    assert saves.is_pending != is_waited_for

@@ -20,25 +20,27 @@ ERRORS = {
 
 
 def save_beside_others(rank: int, nemo_path: str, folder: str) -> dict:
-    """What this rank sees when the other is slow, and when one of them cannot write."""
+    """What this rank sees when the other is slow, and when one of them cannot write. It also checks small disks."""
     from tests.support.checkpoints import Checkpoints, build
     from tests.support.saving import OVERRIDES
+    from tests.support.small_disks import check_disks
 
     settings = [*OVERRIDES, "trainer.devices=2", "model.tensor_model_parallel_size=2"]  # so that both write tensors
     run = Checkpoints(*build(Path(nemo_path), Path(folder), settings))
     found = {"slow": beside_a_slow_rank(run, is_slow=rank == 1)}
-    found["host memory"] = sum(piece.numel() for piece in run.callback.background_save._memory.pieces)
+    found["host memory"] = sum(piece.numel() for piece in run.saves._writer._memory.pieces)
     tensors = load_tensors_metadata(str(run.path)).values()
     found["saved"] = sum(math.prod(tensor.global_shape) * tensor.dtype.itemsize for tensor in tensors)
     for failing_rank in (0, 1):
         for name, error in ERRORS.items():
             found[name, failing_rank] = beside_a_failing_rank(run, error if rank == failing_rank else None)
+    (disk := Path(folder, "small")).mkdir(exist_ok=True)
+    check_disks(run, disk, range(5, 32, 4))
     return found
 
 
 def beside_a_slow_rank(run, is_slow: bool) -> list:
     """Steps of the checkpoints on disk, and whether a save is pending: after the copy, a moment later, at the end."""
-    from nemo_aligner.checkpoint.in_flight import advance_save, saving_in_background
 
     may_write, write_item = threading.Event(), filesystem_async._write_item
 
@@ -47,14 +49,14 @@ def beside_a_slow_rank(run, is_slow: bool) -> list:
         return write_item(*args, **kwargs)
 
     def seen():
-        return steps(run), run.callback.background_save.is_pending
+        return steps(run), run.saves._writer.is_pending
 
     run.save(val_global_rewards=0.0)
     filesystem_async._write_item = write_later if is_slow else write_item
-    with saving_in_background(run.callback):
+    with run.saves.in_background():
         run.save(val_global_rewards=1.0)
         found = [seen()]
-        advance_save(run.callback)
+        run.saves.advance()
         found.append(seen())
         may_write.set()
     filesystem_async._write_item = write_item
@@ -67,7 +69,6 @@ def beside_a_failing_rank(run, error: OSError | None) -> dict:
     "books" are the steps of the checkpoints that the callback keeps track of after the failure.
     """
     from nemo_aligner.checkpoint import background_save, saving
-    from nemo_aligner.checkpoint.in_flight import advance_save, saving_in_background
 
     def fail(*args, **kwargs):
         raise error
@@ -79,9 +80,9 @@ def beside_a_failing_rank(run, error: OSError | None) -> dict:
         filesystem_async._write_item = fail
         background_save.open = fail  # for common.pt, which rank 0 writes first
     try:
-        with saving_in_background(run.callback):
+        with run.saves.in_background():
             run.save(val_global_rewards=float(run.step))
-            advance_save(run.callback, wait=True)
+            run.saves.advance(wait=True)
     except OSError as raised:
         found["message"] = raised.strerror
     if error is not None:
@@ -103,7 +104,7 @@ def steps(run) -> list[int]:
 
 @pytest.fixture(scope="module")
 def found(tiny_nemo, tmp_path_factory):
-    return run_ranks(save_beside_others, 2, str(tiny_nemo), str(tmp_path_factory.mktemp("two")), timeout_s=60)
+    return run_ranks(save_beside_others, 2, str(tiny_nemo), str(tmp_path_factory.mktemp("two")), timeout_s=180)
 
 
 def test_a_slow_rank_is_waited_for(found):

@@ -238,3 +238,17 @@ def test_a_kl_penalty_replaces_adaptive_sampling_and_is_in_the_memory_estimate(d
 def test_what_a_run_could_not_honour_is_refused_before_it_loads(invoke, tiny_hf, flags, message):
     result = invoke("train", tiny_hf, *DATA, *flags.split(" "), "--dry-run")
     assert result.exit_code == 2 and message in result.output
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "exp_manager.create_checkpoint_callback=False",
+        "exp_manager.checkpoint_callback_params.save_nemo_on_train_end=False",
+        "+exp_manager.checkpoint_callback_params.dirpath=elsewhere",
+    ],
+)
+def test_an_output_needs_the_final_archive(invoke, dry_run, tiny_nemo, setting):
+    result = invoke("train", tiny_nemo, *DATA, "--output", "trained", setting)
+    assert result.exit_code == 2 and f"not written with {setting.lstrip('+')};" in result.output
+    dry_run(tiny_nemo, *DATA, setting)

@@ -103,7 +103,6 @@ import nemo_aligner.compat.quiet_imports
 from megatron.core.dist_checkpointing.strategies import filesystem_async
 from nemo_aligner.compat.nemo import archive_writer
 from nemo_aligner.algorithms.rs import RSTrainer
-from nemo_aligner.checkpoint.in_flight import advance_save
 
 real_write, real_save = filesystem_async._write_item, RSTrainer.save
 
@@ -114,7 +113,7 @@ def hold(*args, **kwargs):
         time.sleep(0.01)
 
 def save(self, *args, **kwargs):
-    advance_save(self.ckpt_callback, wait=True)  # of the step before, which is to be complete
+    self.ckpt_callback.run_checkpoints.advance(wait=True)  # of the step before, which is to be complete
     filesystem_async._write_item = hold if str(self.step) == os.environ["HOLD_AT"] else real_write
     real_save(self, *args, **kwargs)
 
@@ -282,14 +281,13 @@ import errno, runpy, shutil
 import nemo_aligner.compat.quiet_imports
 from megatron.core.dist_checkpointing.strategies import filesystem_async
 from nemo_aligner.algorithms.rs import RSTrainer
-from nemo_aligner.checkpoint.in_flight import advance_save
 
 real_usage, real_write, real_save = shutil.disk_usage, filesystem_async._write_item, RSTrainer.save
 step = 0
 
 def save(self, *args, **kwargs):
     global step
-    advance_save(self.ckpt_callback, wait=True)  # whose disk is as full as it was when it began
+    self.ckpt_callback.run_checkpoints.advance(wait=True)  # whose disk is as full as it was when it began
     step, filesystem_async._write_item = self.step, write_item
     real_save(self, *args, **kwargs)
 

@@ -10,9 +10,10 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.memory import disk_plan
+from nemo_aligner.memory import disk_plan, estimates
 from nemo_aligner.memory.disk_plan import DiskPlan
 from nemo_aligner.memory.estimates import GIB
+from nemo_aligner.memory.plan import has_room_for_checkpoint_copy
 from tests.support.planning import machine, planned
 
 __all__ = ["machine"]  # a fixture
@@ -92,3 +93,11 @@ def test_the_lines_add_up_what_goes_to_one_file_system(machine):
     config = OmegaConf.merge(planned("Llama-3.1-8B"))
     line, *_ = DiskPlan.of(config.model, config, Path("trained"), converts=True).lines()
     assert "15.2 GiB for the final model, 15.0 GiB for the export, 209.4 GiB for two checkpoints, 15.0 GiB for" in line
+
+
+@pytest.mark.parametrize(("gigabytes", "has_room"), [(160, False), (280, True)])
+def test_on_a_cpu_the_copy_for_a_checkpoint_must_fit_beside_the_run(machine, monkeypatch, gigabytes, has_room):
+    """Llama 3.1 8B takes 120 GiB in float32, and its checkpoint another 90."""
+    machine(0, 80)
+    monkeypatch.setattr(estimates, "host_memory", lambda: gigabytes * GIB)
+    assert has_room_for_checkpoint_copy(planned("Llama-3.1-8B", precision="float32")) == has_room

@@ -11,6 +11,8 @@ from megatron.core.dist_checkpointing.dict_utils import nested_values
 from nemo.utils.exp_manager import exp_manager
 from omegaconf import OmegaConf
 
+from nemo_aligner.checkpoint.ranking import CALLBACK_STATE
+from nemo_aligner.checkpoint.saving import RunCheckpoints, SaveOptions
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
 from nemo_aligner.run.setup import (
@@ -58,12 +60,28 @@ class Checkpoints:
 
     def __init__(self, trainer, model, callback):
         self.trainer, self.model, self.callback, self.step = trainer, model, callback, 0
+        self._empty_state = {name: getattr(callback, name, None) for name in CALLBACK_STATE}
 
     def save(self, is_train_end: bool = False, **metrics: float) -> None:
         self.step += 1
         counters = {name: torch.tensor(self.step) for name in ("step", "consumed_samples", "rs_optimization_step")}
         metrics = {name: torch.tensor(value) for name, value in metrics.items()}
         self.callback.custom_save({**counters, "epoch": torch.tensor(0), **metrics}, is_train_end=is_train_end)
+
+    @property
+    def saves(self):
+        return self.callback.run_checkpoints
+
+    def start_over(self, folder: Path) -> None:
+        """Become a run that has saved nothing yet, and saves to `folder`."""
+        vars(self.callback).update(self._empty_state, best_k_models={}, dirpath=str(folder))
+        self.step = 0
+        self.forget_saves()
+
+    def forget_saves(self, best_can_resume: bool = True, **options) -> None:
+        """Give the callback a new owner of its saves, as a new start of the run does."""
+        self.callback.run_checkpoints = RunCheckpoints(self.callback, self.trainer, self.model, best_can_resume)
+        self.saves.options = SaveOptions(**options)
 
     @property
     def path(self) -> Path:

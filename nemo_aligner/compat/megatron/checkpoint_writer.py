@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from nemo_aligner.disk import DISK_IS_FULL
+from nemo_aligner.disk import full_disk_error
 
 _syncs = True  # whether saves that start now wait until their files are on the disk
 
@@ -110,7 +110,7 @@ def raise_on_all_ranks(failure: Exception | None) -> None:
     """
     own = None
     if failure is not None:
-        cause = _root(failure)
+        cause = full_disk_error(failure) or _root(failure)
         message = f"the checkpoint could not be written: rank {torch.distributed.get_rank()}: {cause}"
         own = (getattr(cause, "errno", None), message)
     of_ranks = [None] * torch.distributed.get_world_size()
@@ -205,10 +205,7 @@ def _alone_on_host(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _root(error: BaseException) -> BaseException:
-    """Return the error of a full disk in a chain of exceptions, or else the first exception.
-
-    torch's writer may fail again on closing the file, and `mkdir` reports a missing parent before it tries to make one.
-    """
-    while getattr(error, "errno", None) not in DISK_IS_FULL and (earlier := error.__cause__ or error.__context__):
+    """Return the first exception of a chain, since torch's writer may fail again on closing the file."""
+    while earlier := error.__cause__ or error.__context__:
         error = earlier
     return error

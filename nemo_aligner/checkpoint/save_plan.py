@@ -1,0 +1,95 @@
+"""Decides what a save writes and deletes. `saving.py` measures the disk and carries the plan out.
+
+A run's folder holds its last checkpoint, the best ones, and after an end also the archive. The result, which is the
+archive and its export, always keeps its room. A save ends in one of these states:
+
+    Room for                              During training        At an end, or a stop without room for a checkpoint
+    both checkpoints, then the result     the new checkpoint     the new checkpoint and the archive
+    one checkpoint and the result         the old checkpoint     the same, as the archive holds the weights meanwhile
+    only the result                       no new file            the archive
+
+A file is deleted only while another one has weights that are at least as new.
+"""
+
+import enum
+from dataclasses import dataclass, replace
+
+from nemo_aligner.checkpoint.room import room_for_checkpoints
+
+
+class Action(enum.Enum):
+    """One part of a save."""
+
+    WRITE_CHECKPOINT = "write the checkpoint, and once it is complete, delete those that it replaces"
+    SKIP_CHECKPOINT = "warn that the checkpoint is not written"
+    WRITE_RESULT = "write the archive with the last model or the best, as asked; it replaces the old one"
+    WRITE_LAST_MODEL = "write the archive with the last model, whichever is asked for"
+    DELETE_REPLACED = "delete the checkpoints that the new one will replace"
+    DELETE_ARCHIVE = "delete the old archive, if a checkpoint has its step or a later one"
+
+
+@dataclass(frozen=True)
+class Disk:
+    """The bytes that matter to a save.
+
+    Attributes:
+        checkpoint: the size of the new checkpoint.
+        replaced: what deleting the checkpoints that it replaces would free.
+        archive, export: what the result needs on this disk; 0 for one that the run does not write.
+        old_archive: the size of an existing archive that has no later step than this save.
+        is_old_archive_spare: an existing checkpoint has that archive's step or a later one.
+        keeps_room: checkpoints must leave the room of the result.
+    """
+
+    free: float
+    checkpoint: int
+    replaced: int
+    archive: int
+    export: int = 0
+    old_archive: int = 0
+    is_old_archive_spare: bool = False
+    keeps_room: bool = True
+
+    @property
+    def room(self) -> float:
+        """The bytes by which the checkpoints may grow."""
+        free = self.free + self.old_archive
+        return room_for_checkpoints(free, self.archive, self.export) if self.keeps_room else free
+
+    @property
+    def leaves_room(self) -> bool:
+        """Whether the result still fits once the new checkpoint has replaced the old ones."""
+        return self.checkpoint - self.replaced <= self.room
+
+    @property
+    def checkpoint_fits(self) -> bool:
+        """Whether the new checkpoint can be written beside the old ones, and leaves room for the result."""
+        return self.checkpoint <= self.free and self.leaves_room
+
+
+def plan_save(disk: Disk, is_end: bool, wants_best: bool) -> list[Action]:
+    """Return the actions of a save, in order.
+
+    Args:
+        is_end: the save also writes the result.
+        wants_best: the result is the best model, not the last.
+    """
+    if not is_end:
+        return [Action.WRITE_CHECKPOINT if disk.checkpoint_fits else Action.SKIP_CHECKPOINT]
+    free_after = disk.free - disk.checkpoint + disk.replaced
+    spare = disk.old_archive if disk.is_old_archive_spare and disk.archive else 0
+    if disk.checkpoint_fits:
+        return [Action.WRITE_CHECKPOINT, *_making_room(disk, free_after, disk.old_archive), Action.WRITE_RESULT]
+    if replace(disk, free=disk.free + spare, old_archive=disk.old_archive - spare).checkpoint_fits:
+        return [Action.DELETE_ARCHIVE, Action.WRITE_CHECKPOINT, Action.WRITE_RESULT]
+    first = _making_room(disk, disk.free, spare)
+    free_after += disk.old_archive - disk.archive
+    if disk.archive and disk.replaced and disk.leaves_room and free_after >= 0 and disk.free + spare >= disk.archive:
+        exchange = [*first, Action.WRITE_LAST_MODEL, Action.DELETE_REPLACED, Action.WRITE_CHECKPOINT]
+        return exchange + ([*_making_room(disk, free_after, disk.archive), Action.WRITE_RESULT] if wants_best else [])
+    return [Action.SKIP_CHECKPOINT, *first, Action.WRITE_RESULT]
+
+
+def _making_room(disk: Disk, free: float, spare: int) -> list[Action]:
+    """Return the deletion of a `spare` archive, if a new one does not fit beside it."""
+    return [Action.DELETE_ARCHIVE] if spare and free < disk.archive else []

@@ -1,0 +1,53 @@
+"""The rules of saving on disks of many sizes, with and without `--best`, LoRA, signals and a failed write.
+
+1. A run ends with the weights that it was asked for, or says which step it has in their place.
+2. A checkpoint is skipped only if it leaves no room for the result, and a stopped run always advances.
+3. No save deletes the only copy of the newest weights.
+
+`test_save_plan.py` also compares the decisions with those of earlier releases.
+"""
+
+import subprocess
+
+import pytest
+from nemo.utils import AppState
+
+from tests.support.checkpoints import Checkpoints, build
+from tests.support.saving import OVERRIDES
+from tests.support.small_disks import Scenario, check_disks
+
+LORA = ["model.peft.peft_scheme=lora", "model.peft.lora_tuning.adapter_dim=256"]
+
+
+@pytest.fixture
+def run_with(tiny_nemo, tmp_path_factory):
+    before = dict(vars(AppState()))  # NeMo's experiment manager stores the run's folder there
+    yield lambda *overrides: Checkpoints(*build(tiny_nemo, tmp_path_factory.mktemp("run"), [*OVERRIDES, *overrides]))
+    vars(AppState()).clear()
+    vars(AppState()).update(before)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "seeds"),
+    [
+        ([], range(13, 22, 4)),
+        pytest.param([], range(32), marks=pytest.mark.slow),
+        pytest.param(LORA, range(0, 32, 3), marks=pytest.mark.slow),
+        pytest.param([], range(32, 160), marks=pytest.mark.exhaustive),
+    ],
+)
+def test_simulated_disks(run_with, tmp_path, overrides, seeds):
+    check_disks(run_with(*overrides), tmp_path, seeds)
+
+
+@pytest.mark.slow
+def test_real_disks(run_with, tmp_path):
+    checkpoint, best, archive = sizes = Scenario(run := run_with(), tmp_path, 0).sizes()
+    (disk := tmp_path / "disk").mkdir()
+    for seed, capacity in ((1, 3 * archive), (5, checkpoint + best + 3 * archive), (3, 2 * (checkpoint + best))):
+        if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={capacity}", "tmpfs", disk]).returncode:
+            pytest.skip("this user cannot mount a tmpfs")
+        try:
+            Scenario(run, disk, seed).check(capacity, sizes, is_simulated=False)
+        finally:
+            subprocess.run(["umount", "--lazy", disk], check=True)
