@@ -6,6 +6,7 @@ import functools
 import inspect
 import io
 import multiprocessing
+import os
 import pickle
 import random
 import re
@@ -82,7 +83,7 @@ class _Pickler(cloudpickle.Pickler):
         if kind is functools.cached_property:  # before Python 3.12, it holds a lock
             return kind, (value.func,), {"attrname": value.attrname}
         # `from random import choice` must use the generator that each episode seeds, and not a copy of it.
-        for module, name in ((random, "_inst"), (sys.modules.get("numpy.random.mtrand"), "_rand")):
+        for module, name in ((random, "_inst"), (os, "environ"), (sys.modules.get("numpy.random.mtrand"), "_rand")):
             if module is not None and value is getattr(module, name):
                 return getattr, (module, name)
         return super().reducer_override(value)

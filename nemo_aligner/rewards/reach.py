@@ -10,6 +10,7 @@ import random
 import site
 import sys
 import sysconfig
+import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,8 +26,8 @@ _LIBRARY_FOLDERS = tuple(
 # Their objects hold loaded data, such as a vocabulary, which a file's source would not show.
 _DATA_PACKAGES = ("transformers", "tokenizers", "tiktoken", "datasets", "pandas", "numpy", "torch")
 _SCALARS = (int, float, complex, bool, type(None), type(...))
-_FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property)
 _CACHED = type(functools.cache(len))
+_FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property, _CACHED)
 
 
 @dataclass(frozen=True)
@@ -48,9 +49,12 @@ class Reach:
     def of(cls, code: object, has_schema: bool = False) -> "Reach":
         """Follow the references of `code`. With `has_schema`, as for a tool, docstrings and annotations count too."""
         walk = _Walk(has_schema)
-        parts = [walk.digest(code)]
-        while walk.classes:
-            parts.append(walk.digest_of_class(walk.classes.pop()))
+        try:
+            parts = [walk.digest(code)]
+            while walk.classes:
+                parts.append(walk.digest_of_class(walk.classes.pop()))
+        except RecursionError:  # nothing is known of the rest, so the fingerprint equals no other
+            parts = [uuid.uuid4().hex]
         return cls(_hashed(sorted(parts)), frozenset(walk.texts), frozenset(walk.files))
 
 
@@ -58,7 +62,17 @@ def is_users_file(file: str | None) -> bool:
     """Return whether `file` is Python source that belongs neither to Python nor to an installed package."""
     if not isinstance(file, str) or not file.endswith(".py") or file.startswith(_LIBRARY_FOLDERS):
         return False
-    return {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts) and os.path.isfile(file)
+    path = Path(file)
+    if {"site-packages", "dist-packages"}.intersection(path.parts) or not path.is_file():
+        return False
+    return not any(str(path.relative_to(folder)) in _installed_in(folder) for folder in path.parents)
+
+
+@functools.cache
+def _installed_in(folder: Path) -> set[str]:
+    """Return the files that `pip install --target` has written to a folder, relative to it."""
+    records = folder.glob("*.dist-info/RECORD")
+    return {line.partition(",")[0] for record in records for line in record.read_text(errors="replace").splitlines()}
 
 
 class _Walk:
@@ -80,6 +94,8 @@ class _Walk:
             self._visited[id(value)] = value, "a cycle"
             try:
                 parts = [kind.__qualname__, *self._parts(value)]
+            except RecursionError:
+                raise
             except Exception:  # an object without a state that can be copied, such as a lock, counts by its type
                 parts = [kind.__qualname__]
             self._visited[id(value)] = value, _hashed(parts)
@@ -89,8 +105,8 @@ class _Walk:
         """Return a digest of a class's bases and members, without those that Python or a library keeps for itself."""
         members = {
             name: value
-            for name, value in vars(kind).items()
-            if not name.startswith(("__", "_abc_")) or isinstance(value, _FUNCTION_HOLDERS)
+            for name, value in sorted(vars(kind).items())
+            if not name.startswith(("__", "_abc_")) or name == "__call__" or isinstance(value, _FUNCTION_HOLDERS)
         }
         members["fields"] = getattr(kind, "__pydantic_fields__", None) or inspect.get_annotations(kind)
         return self.digest([kind.__qualname__, kind.__bases__, members, self._has_schema and kind.__doc__])
@@ -102,7 +118,7 @@ class _Walk:
         if kind in (set, frozenset):
             return sorted(map(self.digest, value))
         if kind is dict:
-            return sorted(self.digest(key) + self.digest(each) for key, each in value.items() if key != "__doc__")
+            return (self.digest(key) + self.digest(each) for key, each in value.items() if key != "__doc__")
         if kind is FunctionType:
             return self._function_parts(value)
         if kind is _CACHED:
@@ -149,7 +165,7 @@ class _Walk:
         """Yield a module's name. For one of the user's, add its attributes among `names`, or all if none is there."""
         yield module.__name__
         if self._note_module(module.__name__):
-            members = {name: value for name, value in vars(module).items() if not name.startswith("__")}
+            members = {name: value for name, value in sorted(vars(module).items()) if not name.startswith("__")}
             used = {name: value for name, value in members.items() if name in names and value is not module}
             yield self.digest(used or members)
 
@@ -173,10 +189,13 @@ class _Walk:
             return [f"{value.dtype} {value.shape}", hashlib.sha256(content).hexdigest()]
         if package == "numpy" and kind.__name__ == "ndarray" and not value.dtype.hasobject:
             return [f"{value.dtype} {value.shape}", self.digest(value.tobytes())]
+        if package == "pydantic" and kind.__name__ == "TypeAdapter":  # its schema has the addresses of classes
+            return [self.digest([value._type, value._config])]
         reduce = cloudpickle.Pickler.dispatch_table.get(kind)
         state = reduce(value) if reduce else value.__reduce_ex__(4)
-        if not isinstance(state, str):  # the fourth and fifth entries iterate over the items of a list and a dict
-            state = [*state[:3], *(form(items or ()) for form, items in zip((list, dict), state[3:], strict=False))]
+        if isinstance(state, str):  # the name under which it is imported
+            return [str(getattr(value, "__module__", None)), state]
+        state = [*state[:3], *(list(items or ()) for items in state[3:5])]  # these iterate over a container's items
         was_in_data, self._is_in_data = self._is_in_data, self._is_in_data or package in _DATA_PACKAGES
         try:
             return [self.digest(state)]

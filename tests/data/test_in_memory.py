@@ -2,10 +2,12 @@
 
 import array
 import collections
+import contextlib
 import dataclasses
 import datetime
 import decimal
 import enum
+import sqlite3
 import types
 import uuid
 from pathlib import Path
@@ -16,6 +18,7 @@ import pandas as pd
 import pyarrow as pa
 import pydantic
 import pytest
+import sympy
 import torch
 
 from nemo_aligner.data.files.in_memory import listed
@@ -61,6 +64,8 @@ def test_rows_with_fields_become_dicts(rows):
         ([Row(**ROW)], [ROW]), (pd.DataFrame([ROW]), [ROW]), ({np.int64(1): [pd.NA]}, {1: [None]}), (Color.RED, "red"),
         (datetime.date(2020, 1, 2), "2020-01-02"), (decimal.Decimal("1.50"), "1.50"), (Path("a/b"), "a/b"),
         (np.array(["2020-01-02"], "datetime64[ns]"), ["2020-01-02 00:00:00"]), (b"a", "a"), (float("nan"), None),
+        (np.ma.array([1, 2], mask=[0, 1]), [1, None]), (sympy.Matrix([[1, 2]]), [["1", "2"]]),
+        (pydantic.RootModel[list[int]]([1]), [1]), (collections.UserString("ab"), "ab"),
         (uuid.UUID(int=0), "00000000-0000-0000-0000-000000000000"),
     ],
 )  # fmt: skip
@@ -75,6 +80,7 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
         ([{"check": len}], r"prompts\[0\]\['check'\] is a builtin_function"),
         ([{"answer": iter([1])}], "is a list_iterator"),
         ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
+        (pa.Table.from_pylist([ROW]).to_reader(), "is a table, not a row"),
         (Frame(), "convert it to a pandas"),
         (Row(**ROW), "must be a list"),
     ],
@@ -82,3 +88,9 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
 def test_other_objects_are_rejected_with_their_place(rows, message):
     with pytest.raises(TypeError, match=message):
         listed(rows, "prompts")
+
+
+def test_the_rows_of_a_database_keep_their_names():
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        database.row_factory = sqlite3.Row
+        assert listed(database.execute("select 'a?' as prompt, 1 as answer"), "prompts") == [ROW]

@@ -8,14 +8,15 @@ import sys
 
 import pytest
 
-from nemo_aligner.rewards.reach import Reach
+from nemo_aligner.rewards.reach import Reach, is_users_file
 
 PROGRAM = """
 import collections, dataclasses, enum, functools, random, re
 import numpy, pydantic
+from math import log
 
 LIMIT, WORDS, UNUSED = 3, {"one", "two", "three", "four"}, 1
-BONUS, WEIGHTS = collections.defaultdict(int, {word: 1 for word in WORDS}), numpy.array([0.5])
+BONUS, WEIGHTS = collections.defaultdict(int, {word: 1 for word in sorted(WORDS)}), numpy.array([0.5])
 PATTERN, RANDOM = re.compile("a+"), random.Random()
 
 class Kind(enum.Enum):
@@ -41,10 +42,11 @@ def size(text, offset=5):
 def times(factor):
     return lambda value: factor * value
 
+ADAPTER = pydantic.TypeAdapter(list[Step])
 PARTS, KINDS = [times(6), times(7)], {Kind.SHORT, Kind.LONG}
 
 def score(text, sign):
-    uses = WORDS, BONUS, WEIGHTS, PATTERN, RANDOM, Plan, PARTS, KINDS
+    uses = WORDS, BONUS, WEIGHTS, PATTERN, RANDOM, Plan, PARTS, KINDS, log, ADAPTER
     return [sign * Scale()(size(each)) > LIMIT for each in text if each in {"x", "y", "z"}]
 
 reward = functools.partial(score, sign=1)
@@ -57,6 +59,7 @@ OTHER = [
     ("= 3,", "= 4,"), ('"four"', '"five"'), ("word: 1", "word: 2"), ("0.5", "0.6"), ("a+", "a*"), ('"long"', '"wide"'),
     ("gt=4", "gt=5"), ("2.0", "3.0"), ("value * self", "value / self"), ("offset=5", "offset=6"),
     ("> LIMIT", "< LIMIT"), ("times(6), times(7)", "times(7), times(6)"), ('"z"', '"w"'), ("sign=1", "sign=-1"),
+    ("sorted(WORDS)", "sorted(WORDS, reverse=True)"), ("from math", "from cmath"), ("list[Step]", "set[Step]"),
     ("\nreward =", '\nscore.reward_sees = "full"\nreward ='),
 ]  # fmt: skip
 # Each program is pickled in one process and loaded in another, as in a job.
@@ -117,3 +120,11 @@ def test_a_docstring_counts_only_for_a_tool():
     before = Reach.of(tool), Reach.of(tool, has_schema=True)
     tool.__doc__ = "Another description."
     assert Reach.of(tool) == before[0] and Reach.of(tool, has_schema=True) != before[1] and not before[0].texts
+
+
+def test_a_package_from_pip_install_target_is_not_the_users(tmp_path):
+    for name in ("installed.py", "mine.py"):
+        (tmp_path / name).touch()
+    (tmp_path / "installed-1.dist-info").mkdir()
+    (tmp_path / "installed-1.dist-info/RECORD").write_text("installed.py,,\n")
+    assert [is_users_file(str(tmp_path / name)) for name in ("installed.py", "mine.py")] == [False, True]

@@ -3,6 +3,7 @@
 import dataclasses
 import enum
 import json
+from collections import UserString
 from collections.abc import Collection, Iterable, Mapping, Set
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
 
+_OF_JSON = (str, int, float, bool, type(None))
 _SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
 # The packages whose objects are single values with a standard text, such as dates, decimals and formulas
 _WRITTEN_AS_TEXT = ("datetime", "decimal", "fractions", "uuid", "pathlib", "ipaddress", "sympy")
@@ -40,17 +42,24 @@ def plain(value: Any, where: str) -> Any:
     Raises:
         TypeError: naming `where`, for any other object.
     """
+    if type(value) in _OF_JSON:
+        return value
+    if isinstance(value, UserString):
+        return value.data
+    if getattr(type(value), "__pydantic_root_model__", False):
+        return plain(value.root, where)
     if isinstance(value, enum.Enum):
         return plain(value.value, where)
     if value is pd.NA or value is pd.NaT:
         return None
     if (fields := value if isinstance(value, Mapping) else _fields(value)) is not None:
         return {_key(key, where): plain(item, f"{where}[{key!r}]") for key, item in fields.items()}
-    if value is None or _is_scalar(value):
+    if _is_scalar(value):
         return as_in_json(value)
     if (rows := _rows_of_table(value, where)) is not None:
         return plain(rows, where)
-    if isinstance(value, np.ndarray):  # its `tolist` would turn dates into integers, and lose the names of fields
+    if isinstance(value, np.ndarray) and value.dtype.kind in "mMV":  # `tolist` would lose dates and the fields' names
+        value = np.asarray(value)
         return plain(list(value) if value.ndim else value[()], where)
     for method in ("tolist", "to_pylist", "to_list", "as_py"):  # of torch, pandas, Arrow and polars
         if hasattr(type(value), method):
@@ -66,14 +75,20 @@ def plain(value: Any, where: str) -> Any:
 
 def _row(row: Any, where: str) -> Any:
     """Return a row as a dict if it has named columns. At its top level, a NaN is a missing value, as in pandas."""
-    is_named_tuple = isinstance(row, tuple) and hasattr(row, "_fields")
-    columns = row if isinstance(row, Mapping | pd.Series) else row._asdict() if is_named_tuple else _fields(row)
+    if type(row) is not dict and _rows_of_table(row, where) is not None:
+        raise TypeError(f"{where} is a table, not a row; join the tables into one")
+    if hasattr(row, "_asdict"):  # a named tuple
+        row = row._asdict()
+    has_keys = hasattr(type(row), "keys") and hasattr(type(row), "__getitem__")  # such as a Series or a database's row
+    columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
     if columns is None:
         return _cell(row, where)
     return {str(name): _cell(value, f"{where}[{name!r}]") for name, value in columns.items()}
 
 
 def _cell(value: Any, where: str) -> Any:
+    if type(value) in _OF_JSON:
+        return value if value == value else None
     return None if _is_scalar(value) and pd.isna(value) is True else plain(value, where)
 
 
@@ -93,7 +108,7 @@ def _fields(value: Any) -> Mapping[str, Any] | None:
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
-    if hasattr(kind, "model_dump"):
+    if hasattr(kind, "model_dump") and not getattr(kind, "__pydantic_root_model__", False):
         return value.model_dump()
     if hasattr(kind, "__attrs_attrs__"):
         return {field.name: getattr(value, field.name) for field in kind.__attrs_attrs__}
@@ -116,7 +131,9 @@ def _rows_of_table(table: Any, where: str) -> Iterable | None:
 
 def _is_scalar(value: object) -> bool:
     is_text = (kind.__module__.partition(".")[0] in _WRITTEN_AS_TEXT for kind in type(value).__mro__)
-    return (isinstance(value, _SCALARS) and not isinstance(value, np.void)) or any(is_text)
+    if isinstance(value, _SCALARS):
+        return not isinstance(value, np.void)
+    return any(is_text) and not hasattr(value, "tolist")  # SymPy also has matrices
 
 
 def _are_columns(values: Mapping) -> bool:
