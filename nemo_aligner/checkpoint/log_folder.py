@@ -14,6 +14,7 @@ from tensorboard.compat.proto.event_pb2 import Event
 from tensorboard.summary.writer.record_writer import RecordWriter
 
 from nemo_aligner.checkpoint.resuming import check_can_resume, newest_complete_checkpoint, read_counters
+from nemo_aligner.checkpoint.room import REPORT
 from nemo_aligner.compat.nemo.resume import WANDB_ID
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import named
@@ -23,7 +24,7 @@ from nemo_aligner.log import log
 HYPERPARAMETERS = ("hp_metric", "_hparams_/")
 _LOGS = (
     "nemo_log_globalrank-*.txt", "nemo_error_log.txt", "lightning_logs.txt", "cmd-args.log", "git-info.log",
-    "hparams.yaml", "report.html",
+    "hparams.yaml",
 )  # fmt: skip
 # The subfolder that holds the metrics during a start, so that the next start finds them after a kill.
 HELD_METRICS = ".metrics"
@@ -115,6 +116,7 @@ def set_aside(log_dir: Path, checkpoints: Path, moved: Path) -> None:
     first step stay, too: they are what the new run would generate.
     """
     _release_metrics(log_dir, moved)
+    _move([*log_dir.glob(REPORT)], moved)  # a resumed run rewrites it instead, with all that it has shown
     for folder in (log_dir / "rollouts", log_dir / "profile"):
         if folder.exists():
             moved.mkdir(exist_ok=True)

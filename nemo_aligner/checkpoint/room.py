@@ -14,6 +14,7 @@ from nemo_aligner.distributed.collectives import over_ranks
 
 _USUAL_TOKENIZER = 2**22  # bytes
 _LOGS = 6 * 2**20  # bytes that a run writes before its archive; the report alone has nearly five MiB
+REPORT = "report.html"
 
 
 def bundled_bytes(model: str | Path | None) -> int:
@@ -30,9 +31,14 @@ def bundled_bytes(model: str | Path | None) -> int:
     return _USUAL_TOKENIZER
 
 
-def archive_bytes(weight_bytes: int, bundled: int) -> int:
-    """Return the free space that writing an archive needs. Some of its content exists twice for a moment."""
-    return weight_bytes + weight_bytes // 64 + 2 * bundled + _LOGS
+def archive_bytes(weight_bytes: int, bundled: int, folder: Path) -> int:
+    """Return the free space that writing an archive into a run's checkpoint `folder` needs, with the run's later logs.
+
+    Some of its content exists twice for a moment.
+    """
+    report = folder.parent / REPORT
+    logs = max(_LOGS // 6, _LOGS - report.stat().st_size) if report.is_file() else _LOGS
+    return weight_bytes + weight_bytes // 64 + 2 * bundled + logs
 
 
 def stored_bytes(sharded_state: Any) -> int:

@@ -1,14 +1,17 @@
 """Decides what a save writes and deletes. `saving.py` measures the disk and carries the plan out.
 
-A run's folder holds its last checkpoint, the best ones, and after an end also the archive. The result, which is the
-archive and its export, always keeps its room. A save ends in one of these states:
+A run's folder holds the last checkpoint and the best model, which share files while they are of the same step. After an
+end or a stop, it may also hold an archive. The result is the next archive, and the export if that could fit at all.
 
-    Room for                              During training        At an end, or a stop without room for a checkpoint
-    both checkpoints, then the result     the new checkpoint     the new checkpoint and the archive
-    one checkpoint and the result         the old checkpoint     the same, as the archive holds the weights meanwhile
-    only the result                       no new file            the archive
+    The disk has room for                  After a save during training      After the save at an end or a stop
+    the new checkpoint beside the old      new checkpoint, best so far,      new checkpoint, best so far, new archive
+      one, and then the result               any old archive
+    the new checkpoint only in place of    what it held before               new checkpoint, best so far, new archive,
+      the old one, and the result                                              which holds the weights meanwhile
+    only the result                        what it held before               old checkpoint and best, new archive
 
-A file is deleted only while another one has weights that are at least as new.
+A stop writes an archive only if its checkpoint has been skipped. An old archive stays until the new one replaces it, or
+is deleted just before if both do not fit. No file is deleted unless another has weights that are at least as new.
 """
 
 import enum

@@ -186,9 +186,14 @@ class RunCheckpoints(Checkpoints):
         return bool(self._callback.save_best_model and self._callback.save_nemo_on_train_end)
 
     @functools.cached_property
-    def _archive_bytes(self) -> int:
+    def _content_of_archive(self) -> tuple[int, int]:
+        """The bytes of the weights, and of the files that are bundled with them."""
         bundled = bundled_bytes(getattr(self._model, "restored_from", None))
-        return archive_bytes(stored_bytes(self._model.sharded_state_dict()), bundled)
+        return stored_bytes(self._model.sharded_state_dict()), bundled
+
+    @property
+    def _archive_bytes(self) -> int:
+        return archive_bytes(*self._content_of_archive, self._archive.parent)
 
     def _replaced(self) -> list[Path]:
         """Return the existing checkpoints in the run's folder that this save replaces."""

@@ -14,6 +14,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 import torch
 
 from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints, is_current, steps_in_archive
+from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.commands.interruptions import ending_command
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -147,6 +148,8 @@ def _check_replacement(archive: Path, stored: StoredRun, settings: RunSettings) 
     """Warn that an archive which is ahead of its checkpoints is trained again; refuse to replace it with less."""
     num_steps, num_sft_steps = steps_in_archive(archive), settings.model.rs.sft_steps
     ahead = f"{archive} has the model of {step_name(num_steps, num_sft_steps)}, but no checkpoint does"
+    if step_of_archive(archive) is not None:
+        ahead = f"{archive} has the best model up to {step_name(num_steps, num_sft_steps)}, which has no checkpoint"
     ends_earlier = stored.step > 0 and 0 < settings.trainer.rs.max_steps < num_steps - num_sft_steps
     if ends_earlier or not stored.has_work_left:
         raise ConfigError(
@@ -209,7 +212,7 @@ def check_can_export(config: Any, output: Path | None) -> None:
     if output is not None and off:
         raise ConfigError(
             f"--output is exported from the archive in the run's folder, which is not written with {off[0]}; leave out "
-            f"that setting. To write no checkpoints, set {kept}.save_top_k=0 and {kept}.save_last=False"
+            f"that setting. To write no checkpoints, set {kept}.save_top_k=0 ++{kept}.save_last=False"
         )
 
 

@@ -62,10 +62,11 @@ class DiskPlan:
         trained = num_in_adapters(own, run.lora) * (2 if run.in_bf16 else 4) if run.has_lora else whole
         saves = bool(manager["create_checkpoint_callback"])
         checkpoint = memory_of_run(model, run).checkpoint * saves
-        archive = archive_bytes(trained, bundled) * bool(saves and value_at(config, f"{_KEPT}.save_nemo_on_train_end"))
         of_best = checkpoint if value_at(config, "trainer.rs.best_can_resume", True) else trained * saves
         log_dir = Path(manager.get("explicit_log_dir") or manager.get("exp_dir") or ".")
         folder = Path(value_at(config, f"{_KEPT}.dirpath") or log_dir / "checkpoints")
+        has_archive = saves and value_at(config, f"{_KEPT}.save_nemo_on_train_end")
+        archive = archive_bytes(trained, bundled, folder) if has_archive else 0
         if output is not None and output.resolve() == (folder / f"{manager.get('name')}.nemo").resolve():
             output = None  # it is the archive itself
         return cls(

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
+from nemo_aligner.checkpoint.room import archive_bytes
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.memory import disk_plan, estimates
@@ -101,3 +102,9 @@ def test_on_a_cpu_the_copy_for_a_checkpoint_must_fit_beside_the_run(machine, mon
     machine(0, 80)
     monkeypatch.setattr(estimates, "host_memory", lambda: gigabytes * GIB)
     assert has_room_for_checkpoint_copy(planned("Llama-3.1-8B", precision="float32")) == has_room
+
+
+def test_a_report_that_exists_needs_no_more_room(tmp_path):
+    before = archive_bytes(100, 10, tmp_path / "checkpoints")
+    (tmp_path / "report.html").write_bytes(bytes(2**22))
+    assert archive_bytes(100, 10, tmp_path / "checkpoints") == before - 2**22
