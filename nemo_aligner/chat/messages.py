@@ -8,6 +8,31 @@ from typing import Any
 
 _MAX_DEPTH = 64  # of nested arguments; pickle and deepcopy recurse
 
+# The types of the parts of a message's content, in OpenAI's and Anthropic's APIs and in chat templates
+RESPONSE_TEXT_PARTS = ("text", "output_text")
+TEXT_PARTS = (*RESPONSE_TEXT_PARTS, "input_text", None)
+REASONING_PARTS = ("reasoning", "thinking", "redacted_thinking")
+_OTHER_PARTS = (*REASONING_PARTS, "tool_call", "tool_use", "refusal", "image_url")
+_DETAILS_OF_TEXT = {"type", "annotations", "cache_control", "citations", "logprobs"}
+
+
+def is_part(value: object, of_response: bool = False) -> bool:
+    """Return whether a value is a part of a message's content. A text beside other data, such as its label, is not.
+
+    Args:
+        of_response: the value stands in a response column, outside a message. Only what a model or its API writes is a
+            part there, so an object with the type "image" or "input_text", or with none, is structured data.
+    """
+    if not isinstance(value, Mapping):
+        return False
+    kind, keys = value.get("type"), {key for key, inner in value.items() if inner is not None} - _DETAILS_OF_TEXT
+    if not of_response:
+        has_text = keys == {"text"} or (keys == {"value"} and "type" in value)
+        return has_text if kind in TEXT_PARTS else kind in (*_OTHER_PARTS, "tool_result", "image")
+    if kind in RESPONSE_TEXT_PARTS:
+        return not {"text", "value"}.isdisjoint(value) and keys <= {"text", "value", "index", "id", "parsed"}
+    return kind in (*_OTHER_PARTS, "function_call") or (kind == "message" and isinstance(value.get("content"), list))
+
 
 @dataclass(frozen=True)
 class Call:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from nemo_aligner.chat import harmony
-from nemo_aligner.chat.messages import ThinkTags
+from nemo_aligner.chat.messages import REASONING_PARTS, ThinkTags
 
 # Where a chat template looks for reasoning: in tags within the content, under a key, or in a typed content part.
 # With "opened_content", the template writes the opening tag itself.
@@ -19,7 +19,6 @@ CHANNEL_THINK = ThinkTags("<|channel>thought\n", "\n<channel|>", empty="<|channe
 THINKING_ON = "<|think|>"
 KNOWN_TAGS = (THINK, MISTRAL_THINK, CHANNEL_THINK)
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "reasoning_details")
-REASONING_PARTS = ("reasoning", "thinking", "redacted_thinking")
 # Follows any advice to run SFT on reference answers, for a model that reasons.
 SFT_ENDS_REASONING = (
     ". This model reasons, and SFT on answers without reasoning teaches it to stop: give answers with reasoning, or "

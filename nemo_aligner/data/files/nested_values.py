@@ -5,13 +5,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from nemo_aligner.chat.reasoning import REASONING_PARTS
+from nemo_aligner.chat.messages import is_part
 from nemo_aligner.data.nlp.chats import CALL_ROLES, role_of
 
 _TEXT_KEYS = {"content", "value", "text"}
-_TEXT_PARTS = ("text", "input_text", "output_text", None)
-_OTHER_PARTS = (*REASONING_PARTS, "tool_call", "tool_use", "tool_result", "refusal", "image", "image_url")
-_DETAILS_OF_TEXT_PARTS = {"type", "annotations", "cache_control", "citations", "logprobs"}
 
 
 def needs_decoding(kind: pa.DataType) -> bool:
@@ -73,15 +70,5 @@ def _text_keys_of_message(struct: dict[str, Any]) -> set[str]:
 def _as_text(json_text: str) -> object:
     """Return the string, the null or the list of message parts that JSON text spells; for other data, that text."""
     value = json.loads(json_text)
-    has_parts = isinstance(value, list) and any(map(_is_part, value))
+    has_parts = isinstance(value, list) and any(map(is_part, value))
     return value if value is None or isinstance(value, str) or has_parts else json_text
-
-
-def _is_part(value: object) -> bool:
-    """Return whether a value is a part of a message. A text beside other data, such as its label, is not."""
-    if not isinstance(value, dict):
-        return False
-    if value.get("type") not in _TEXT_PARTS:
-        return value["type"] in _OTHER_PARTS
-    keys = {key for key, inner in value.items() if inner is not None} - _DETAILS_OF_TEXT_PARTS
-    return keys == {"text"} or (keys == {"value"} and "type" in value)

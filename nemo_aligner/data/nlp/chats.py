@@ -6,9 +6,9 @@ import json
 import re
 from typing import Any
 
-from nemo_aligner.chat.messages import ThinkTags
+from nemo_aligner.chat.messages import REASONING_PARTS, TEXT_PARTS, ThinkTags
 from nemo_aligner.chat.python_text import python_literal
-from nemo_aligner.chat.reasoning import REASONING_PARTS, reasoning_of
+from nemo_aligner.chat.reasoning import reasoning_of
 from nemo_aligner.log import log
 
 _ROLES = {
@@ -23,7 +23,6 @@ _ROLES = {
 }  # fmt: skip
 _OURS = {name: role for role, names in _ROLES.items() for name in names}
 CALL_ROLES = ("function_call", "tool_call")  # of ShareGPT and ms-swift
-_TEXT_PARTS = {"text", "input_text", "output_text", None}
 _CALL_KEYS = ("tool_calls", "function_call")
 # Texts of whole chats: what stands before each message, with its role.
 _TURNS = (re.compile(r"(?:^|\n\n)(Human|Assistant):[ \t]?"), re.compile(r"###[ \t]*(Human|Assistant):[ \t]?"))
@@ -213,10 +212,10 @@ def _custom_role(name: str) -> str:
 
 
 def _joined(parts: list[dict]) -> str:
-    others = {part.get("type") for part in parts} - {*_TEXT_PARTS, *REASONING_PARTS, "tool_call"}
+    others = {part.get("type") for part in parts} - {*TEXT_PARTS, *REASONING_PARTS, "tool_call"}
     if others:
         raise ValueError(f'a chat message has parts of type {sorted(map(str, others))}; only "text" can be used')
-    return "".join(_text_of(part) for part in parts if part.get("type") in _TEXT_PARTS)
+    return "".join(_text_of(part) for part in parts if part.get("type") in TEXT_PARTS)
 
 
 def _call(call):

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from nemo_aligner.chat.completion import is_complete, is_finish_reason
+from nemo_aligner.chat.messages import REASONING_PARTS, RESPONSE_TEXT_PARTS
 from nemo_aligner.chat.reasoning import REASONING_KEYS, reasoning_of, text_of
 from nemo_aligner.data.nlp.chats import literal
 from nemo_aligner.data.nlp.columns import parsed
@@ -39,7 +40,7 @@ def unwrap(value: Any) -> tuple[object, dict[str, Any]]:
         if others:
             raise ValueError(f"the response has {1 + len(others)} choices; write one row for each")
         value, columns = choice.get("message") or choice.get("text"), {"finish_reason": choice.get("finish_reason")}
-    if isinstance(value, list) and value and all(_is_part(each) for each in value):
+    if isinstance(value, list) and value and all(_has_type(each) for each in value):
         value = {"role": "assistant", "content": value}
     message = value[0] if isinstance(value, list) and len(value) == 1 else value
     if not isinstance(message, Mapping) or "content" not in message:
@@ -98,16 +99,16 @@ def _is_message(item: object) -> bool:
     return isinstance(item, Mapping) and item.get("type") == "message" and isinstance(item.get("content"), list)
 
 
-def _is_part(value: object) -> bool:
+def _has_type(value: object) -> bool:
     return isinstance(value, Mapping) and "type" in value and "role" not in value
 
 
 def _is_plain(message: Mapping[str, Any]) -> bool:
     """Return whether `message` is an assistant message with nothing but text and reasoning."""
     content = message["content"]
-    kinds = {part.get("type") if _is_part(part) else "?" for part in content} if isinstance(content, list) else set()
+    kinds = {part.get("type") if _has_type(part) else "?" for part in content} if isinstance(content, list) else set()
     has_more = any(message.get(key) for key in ("tool_calls", "function_call")) or message.get("weight") is not None
-    is_text = kinds <= {"text", "output_text", "thinking", "reasoning", "redacted_thinking"}
+    is_text = kinds <= {*RESPONSE_TEXT_PARTS, *REASONING_PARTS}
     return message.get("role", "assistant") == "assistant" and is_text and not has_more
 
 

@@ -3,27 +3,14 @@
 import json
 from collections.abc import Mapping
 
-from nemo_aligner.chat.reasoning import REASONING_KEYS, REASONING_PARTS
+from nemo_aligner.chat.messages import is_part
+from nemo_aligner.chat.reasoning import REASONING_KEYS
 from nemo_aligner.data.nlp.chats import CALL_ROLES, role_of
 
 _SAID = {"content", "value", "text", "tool_calls", "function_call", *REASONING_KEYS}
 _OF_MESSAGES = {*_SAID, "finish_reason", "stop_reason", "refusal", "weight"} - {"value", "text"}
 _OF_ERRORS = {"error", "id", "object", "status", "status_code", "type", "request_id", "custom_id"}
-_TEXT_PARTS = ("text", "output_text")
-_OF_TEXT_PARTS = {
-    "type",
-    "text",
-    "value",
-    "annotations",
-    "citations",
-    "logprobs",
-    "cache_control",
-    "index",
-    "id",
-    "parsed",
-}
 _OF_COMPLETIONS = {"choices", "id", "created", "model", "usage", "system_fingerprint"}
-_OTHER_PARTS = (*REASONING_PARTS, "tool_use", "tool_call", "function_call", "refusal", "image_url")
 
 
 def is_data(value: object) -> bool:
@@ -31,7 +18,7 @@ def is_data(value: object) -> bool:
     if isinstance(value, (int, float)):
         return value == value  # NaN is a missing value
     if isinstance(value, list):
-        return not (is_messages(value) or (value and all(map(_is_part, value))))
+        return not (is_messages(value) or (value and all(is_part(each, of_response=True) for each in value)))
     return isinstance(value, Mapping) and not (is_messages(value) or _is_reply(value))
 
 
@@ -72,22 +59,13 @@ def _is_message(value: object) -> bool:
     return says and (is_known or "content" in value)
 
 
-def _is_part(value: object) -> bool:
-    if not isinstance(value, Mapping):
-        return False
-    has_text = value.get("type") in _TEXT_PARTS and not {"text", "value"}.isdisjoint(value)
-    has_text = has_text and _keys(value) <= _OF_TEXT_PARTS
-    is_of_responses_api = value.get("type") == "message" and isinstance(value.get("content"), list)
-    return has_text or is_of_responses_api or value.get("type") in _OTHER_PARTS
-
-
 def _is_reply(value: Mapping) -> bool:
     """Return whether `value` is a reply of OpenAI's chat, batch or Responses API or of Ollama, or an API error."""
     choices, output, body = (value.get(key) for key in ("choices", "output", "body"))
     return (
         value.get("object") in ("chat.completion", "text_completion", "response")
         or (isinstance(choices, list) and bool(choices) and all(_is_choice(each, value) for each in choices))
-        or (isinstance(output, list) and bool(output) and all(map(_is_part, output)))
+        or (isinstance(output, list) and bool(output) and all(is_part(each, of_response=True) for each in output))
         or ("body" in value and ("status_code" in value or (isinstance(body, Mapping) and _is_reply(body))))
         or (_is_message(value.get("message")) and "role" in value["message"])
         or (bool(value.get("error")) and _keys(value) <= _OF_ERRORS and value.get("type") in (None, "error"))
