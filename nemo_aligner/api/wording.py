@@ -26,7 +26,7 @@ _RESPONSES = re.compile(r"[^\s'=]*_from_python/(responses)_\w+\.(jsonl|parquet)"
 
 def for_python(message: str) -> str:
     """Return a job's message with keywords in place of flags, and without the files that hold the call's objects."""
-    return in_keywords(_RESPONSES.sub(r"\1", _PICKLED.sub("", message)))
+    return in_keywords(_RESPONSES.sub(r"\1", _PICKLED.sub("", message))).replace("same command", "same call")
 
 
 def in_keywords(message: str) -> str:

@@ -25,6 +25,7 @@ _LIBRARY_FOLDERS = tuple(
 )
 # Their objects hold loaded data, such as a vocabulary, which a file's source would not show.
 _DATA_PACKAGES = ("transformers", "tokenizers", "tiktoken", "datasets", "pandas", "numpy", "torch")
+_IGNORED_KEYS = ("__doc__", "_stop_words_id")  # the second is an address, which scikit-learn's vectorizers store
 _SCALARS = (int, float, complex, bool, type(None), type(...))
 _CACHED = type(functools.cache(len))
 _FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property, _CACHED)
@@ -118,7 +119,8 @@ class _Walk:
         if kind in (set, frozenset):
             return sorted(map(self.digest, value))
         if kind is dict:
-            return (self.digest(key) + self.digest(each) for key, each in value.items() if key != "__doc__")
+            items = (item for item in value.items() if not (type(item[0]) is str and item[0] in _IGNORED_KEYS))
+            return (self.digest(key) + self.digest(each) for key, each in items)
         if kind is FunctionType:
             return self._function_parts(value)
         if kind is _CACHED:

@@ -1,8 +1,10 @@
 """Finds the installed packages on `sys.path`, which sandboxed code may import, apart from the user's own files."""
 
+import base64
 import contextlib
 import csv
 import functools
+import hashlib
 import os
 import sys
 import tempfile
@@ -55,21 +57,26 @@ def _installed_paths(folder: Path) -> set[Path]:
     """Return the packages and files that an installer has written into a folder, as paths relative to it.
 
     A subfolder counts as a whole only if it holds no other file, because a user's folder can have the name of a
-    package, such as `tests`. In such a shared folder, a file counts only if it has its recorded size.
+    package, such as `tests`. In such a shared folder, a file counts only if it has its recorded checksum.
     """
-    sizes: dict[Path, str] = {}
+    checksums: dict[Path, str] = {}
     for record in folder.glob("*.dist-info/RECORD"):
         with open(record, encoding="utf-8", errors="replace", newline="") as lines:
-            sizes |= {Path(row[0]): "".join(row[2:3]) for row in csv.reader(lines) if row}
-    files = {file for file in sizes if not (file.is_absolute() or {"..", "__pycache__"}.intersection(file.parts))}
+            checksums |= {Path(row[0]): "".join(row[1:2]) for row in csv.reader(lines) if row}
+    files = {file for file in checksums if not (file.is_absolute() or {"..", "__pycache__"}.intersection(file.parts))}
     packages = {file.parent for file in files if file.name in ("__init__.py", "RECORD")} - {Path()}
     present = {file for top in {each.parts[0] for each in packages} for file in _files_in(folder, top)}
     shared = {parent for file in present - files for parent in file.parents} - {Path()}
     whole, paths = packages - shared, set[Path]()
     for file in (file for file in files if (folder / file).exists()):
-        if file.parent not in shared or sizes[file] in ("", str((folder / file).stat().st_size)):
+        if file.parent not in shared or checksums[file] in ("", _checksum(folder / file)):
             paths.add(next((each for each in reversed(file.parents) if each in whole), file))
     return paths
+
+
+def _checksum(file: Path) -> str:
+    """Return a file's checksum as a RECORD file has it."""
+    return "sha256=" + base64.urlsafe_b64encode(hashlib.sha256(file.read_bytes()).digest()).decode().rstrip("=")
 
 
 def _files_in(folder: Path, subfolder: str) -> Iterator[Path]:

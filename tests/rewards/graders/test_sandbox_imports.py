@@ -81,7 +81,7 @@ def test_a_users_folder_with_the_name_of_a_package_stays_hidden(tmp_path, monkey
     (tmp_path / "checks/answers.py").write_text("THREE = 3\n")
     (tmp_path / "checks/conftest.py").write_text("THREE = 3\n")
     with open(tmp_path / "checks-1.0.dist-info/RECORD", "a") as record:
-        record.write("checks/conftest.py,,999\n")  # the installer has left the user's file in its place
+        record.write("checks/conftest.py,sha256=other,10\n")  # the installer has left the user's file in its place
     monkeypatch.syspath_prepend(tmp_path)
     modules = ("checks", "checks.answers", "checks.conftest")
     assert rewards(*(f"from {name} import THREE\ndef f(): return THREE" for name in modules)) == [1, 0, 0]
