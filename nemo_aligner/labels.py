@@ -13,18 +13,22 @@ import regex
 import yaml
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.word_boundaries import DENIAL_BEFORE, UNSPACED
 
 MOST_LABELS, LONGEST_LABEL = 200, 60  # the latter in characters
 MOST_NAMED_LABELS = 1000  # if the grader `label` says that the references are labels
 _FEW_LABELS = 12
 _UNIQUE_SHARE = 0.1
 _QUOTES_AND_EMPHASIS = " \"'`*_\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb\u300c\u300d"
-_FINAL_PUNCTUATION = ".!?,;:\u3002\u0964"
+_QUOTES_AND_EMPHASIS += "\u300a\u300b\u300e\u300f\u3010\u3011"  # Chinese and Japanese brackets
+_FINAL_PUNCTUATION = ".!?,;:\u3002\u3001\u0964\u060c\u061b\u061f"
 _VALUE_AND_NAME = re.compile(r"(-?\d+(?:\.\d+)?|true|false)=(.+)", re.IGNORECASE)
 _WHOLE_FLOAT = re.compile(r"^(-?\d+)\.0$")  # as pandas writes integers into a CSV file if one is missing
 _ONE_ITEM = re.compile(r"""\[\s*(?:(-?\d+)|"([^"\\]+)"|'([^'\\]+)')\s*\]""")
-_LETTER = r"[[\p{L}\p{N}\p{M}]--[\p{Han}\p{Hiragana}\p{Katakana}\p{Thai}]]"  # these scripts have no word breaks
-_AFTER_DENIAL = regex.compile(r"(?i)(?<=(?:\bnot|n['\u2019]t|\bnon)[*_]* [*_\"'`]*(?:(?:an?|the) [*_\"'`]*)?)")
+_LETTER = rf"[[\p{{L}}\p{{N}}\p{{M}}]--[{UNSPACED}]]"
+_AFTER_DENIAL = regex.compile(
+    rf"(?i)(?<=(?:\bnot|n['\u2019]t|\bnon)[*_]* [*_\"'`]*(?:(?:an?|the) [*_\"'`]*)?|{DENIAL_BEFORE})"
+)
 _NUMBER_OR_LETTER = re.compile(r"[\W_]*\d[\W\d_]*|\(?[A-Za-z][).]?")
 _HYPHENS = r"_\u2010\u2011\-"
 _NEXT_WORD = re.compile(r" (?!or\b|and\b)\w")
@@ -281,5 +285,6 @@ def _mention_pattern(names: tuple[str, ...]) -> tuple[Any, list[str]]:
     twins = with_both_spellings(names)  # "250.0" comes first, and must not match "250"
     patterns = (re.escape(name) if spelling_key(name) in twins else words_pattern(name) for name in longest_first)
     labels = "|".join(f"({each})" for each in patterns) or "(?!)"
-    pattern = rf"(?<!{_LETTER}[{_HYPHENS}]?)(?:{labels})(?!_?{_LETTER})"
+    start, end = rf"(?<!{_LETTER}[{_HYPHENS}]?)|(?=[{UNSPACED}])", rf"(?!_?{_LETTER})|(?<=[{UNSPACED}])"
+    pattern = f"(?:{start})(?:{labels})(?:{end})"
     return regex.compile(pattern, regex.IGNORECASE | regex.V1), longest_first

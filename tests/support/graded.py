@@ -8,7 +8,8 @@ from nemo_aligner.rewards.functions.scorer import score, start_reward_function
 
 _KNOWN_ERRORS = Path(__file__).parents[1] / "rewards/graders/known_errors.jsonl"
 _ERRORS = {
-    (row["question"], row["answer"], row["response"]) for row in map(json.loads, _KNOWN_ERRORS.read_text().splitlines())
+    (row["question"], row["answer"], row["response"])
+    for row in map(json.loads, _KNOWN_ERRORS.read_bytes().splitlines())
 }
 
 

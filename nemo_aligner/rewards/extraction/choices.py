@@ -5,6 +5,7 @@ import string
 from collections.abc import Mapping
 
 from nemo_aligner.rewards.extraction.prose import AND, HEDGE, OR
+from nemo_aligner.word_boundaries import DENIAL_AFTER, DENIAL_BEFORE, as_whole_words, is_unspaced
 
 # "(b)", "b)", or a capital letter or a number on its own; not the article "A" or the pronoun "I".
 _LABEL = re.compile(
@@ -59,9 +60,11 @@ class ChoiceMatcher:
     def _by_text(self, text: str) -> set[str]:
         words, found = f" {_words(text)} ", set()
         for option in sorted(filter(None, self._texts), key=len, reverse=True):
-            if f" {option} " in words:
-                found.add(self._texts[option])
-                words = words.replace(f" {option} ", "  ")
+            pattern = f" {re.escape(option)} "
+            if is_unspaced(option) and len(option) > 1:  # a single character is a part of too many words
+                pattern = f"(?<!{DENIAL_BEFORE}){as_whole_words(re.escape(option), option)}(?!{DENIAL_AFTER})"
+            words, count = re.subn(pattern, "  ", words)
+            found |= {self._texts[option]} if count else set()
         return found
 
 

@@ -3,8 +3,9 @@
 import re
 from collections.abc import Callable, Sequence
 
-from nemo_aligner.rewards.extraction import prose
+from nemo_aligner.rewards.extraction import prose, unspaced_lists
 from nemo_aligner.rewards.extraction.prose import AND, CJK, HEDGE, JOINER, OR, content_words
+from nemo_aligner.word_boundaries import DENIAL_AFTER, DENIAL_BEFORE, is_unspaced
 
 _TOKEN = re.compile(rf"{CJK}|(?:(?<!\w)[-.])?\d+(?:[-.,/:]\d+)*\w*|\w+")
 _DROPPED_TOKENS = 3  # that normalization may remove from an answer, such as articles
@@ -88,7 +89,9 @@ class PhraseMatcher:
         masked = self._masked(text)
         if any(map(self.equals, self._offered)) and len(self._offered & set(_TOKEN.findall(text))) > 1:
             return True
-        return bool(_LIST.search(masked) or (prose.is_tentative(text) and _RIVAL in masked))
+        found = self._find(text)
+        is_list = unspaced_lists.lists_several(text, found) if found and is_unspaced(found[0]) else _LIST.search(masked)
+        return bool(is_list or (prose.is_tentative(text) and _RIVAL in masked))
 
     def is_correct(self, text: str) -> bool:
         if self.equals(text):
@@ -112,8 +115,9 @@ class PhraseMatcher:
         mentions = "|".join(map(re.escape, self._find(text)))
         if not mentions or _ASKS_WHAT_IS_NOT.search(self._question):
             return False
-        denials = re.findall(rf"(?<![A-Za-z])(?:{mentions})|({_DENIAL})(?:{mentions})", text)
-        return bool(denials) and all(denials)
+        pattern = rf"(?:({_DENIAL}|{DENIAL_BEFORE} *)|(?<![A-Za-z]))(?:{mentions})( *{DENIAL_AFTER})?"
+        denials = re.findall(pattern, text)
+        return bool(denials) and all(map(any, denials))
 
     def _forms(self, text: str) -> set[str]:
         """If hyphens are ignored, "ice-cream" equals both "icecream" and "ice cream"."""
@@ -125,7 +129,7 @@ class PhraseMatcher:
     def _masked(self, text: str) -> str:
         """Replace the reference answer and its rivals: other names for a name, other numbers for a number."""
         text = re.sub(rf"[\"*()\[\]{{}}{_MATCH}{_RIVAL}]|\B'|'\B", "", text)
-        text = _ADVERB.sub("", text)
+        text = _ADVERB.sub("", re.sub(rf"(?<={CJK}) ,", ",", text))
         matches = self._find(text)
         if not matches:
             return text

@@ -6,13 +6,18 @@ from itertools import islice
 from typing import Protocol
 
 from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
+from nemo_aligner.word_boundaries import UNSPACED
 
 _PUNCTUATION = str.maketrans(
-    {"\uff1a": ": ", "\uff0c": ", ", "\u3002": ". ", "\uff1f": "? ", "\uff01": "! ", "\uff08": " (", "\uff09": ") "}
+    {chr(code): chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5E)}  # full-width letters, digits and signs
+    | {"\uff1a": ": ", "\uff0c": ", ", "\u3002": ". ", "\uff1f": "? ", "\uff01": "! ", "\uff08": " (", "\uff09": ") "}
+    | {"\uff1b": "; ", "\u060c": ",", "\u061b": ";", "\u061f": "?"}
+    | dict.fromkeys("\u3000\u300a\u300b\u300c\u300d\u300e\u300f", " ")  # a wide space; brackets of titles and quotes
     | {"\u2212": "-", "\u00a0": " ", "\u202f": " ", "\u2009": " ", "\u201c": '"', "\u201d": '"', "\u201e": '"'}
     | {"\u2018": "'", "\u2019": "'", "\u00ab": '"', "\u00bb": '"'}
 )
-CJK = "[\u3040-\u30ff\u4e00-\u9fff\uac00-\ud7af]"
+CJK = f"[{UNSPACED}\u30fb\uac00-\ud7af]"
+_LIST_COMMA = re.compile(rf"(?<!{CJK})(?<!{CJK} )\u3001(?! ?{CJK})")  # beside Japanese text, it may end a clause
 _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  # "~" joins words
 JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
@@ -88,7 +93,7 @@ class Matcher(Protocol):
 def with_plain_punctuation(text: str) -> str:
     """Normalize punctuation and LaTeX numbers, separate CJK from Latin text, and drop ~~struck-out~~ text."""
     if not text.isascii():
-        text = _CHANGE_OF_SCRIPT.sub(" ", text.translate(_PUNCTUATION))
+        text = _CHANGE_OF_SCRIPT.sub(" ", _LIST_COMMA.sub(", ", text.translate(_PUNCTUATION)))
     return with_plain_numbers(_STRUCK_OUT.sub("", text))
 
 
@@ -166,6 +171,11 @@ def without_reasons(text: str) -> str:
     return _REASON.sub("", text)
 
 
+def without_negations(text: str) -> str:
+    """Remove the negated clauses, such as "not 18" and "18 is wrong"."""
+    return _NEGATION.sub("", text)
+
+
 def content_words(text: str) -> set[str]:
     return {word[:_STEM] for word in re.findall(r"\w+", text.lower()) if word not in STOP_WORDS}
 
@@ -195,7 +205,7 @@ def _narrow(sentence: str, part: str, has_candidate: Callable[[str], bool]) -> s
 
 def _affirmed(sentence: str, question: str) -> str:
     """Return a sentence without its negated clauses, unless the question is negated too: "How many do not play?"."""
-    affirmed = _NEGATION.sub("", sentence)
+    affirmed = without_negations(sentence)
     return sentence if affirmed != sentence and _NEGATION.search(question) else affirmed
 
 

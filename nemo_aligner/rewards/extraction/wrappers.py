@@ -4,10 +4,11 @@ Only known wrappers count, and only around a whole answer. Any other tag may be 
 """
 
 import re
+from dataclasses import dataclass
 
 from nemo_aligner.rewards.extraction.answers import CORRECTS, Reply, stated_answers
 from nemo_aligner.rewards.extraction.code_tasks import statements
-from nemo_aligner.rewards.extraction.prose import CORRECTION, HEDGE, sentences
+from nemo_aligner.rewards.extraction.prose import CORRECTION, HEDGE, sentences, without_negations
 
 ANSWER_MARKER = "\nAnswer:\n"
 _MARKED = re.compile(r"\\(?:boxed|fbox)|<answer>")
@@ -16,14 +17,15 @@ _OPENING = rf"<{_NAME}(?: \w+=[^<>\n]{{0,40}})?>|\[{_NAME}\](?=[\s\S]{{0,1000}}\
 _CLOSING = rf"</{_NAME}>|\[/{_NAME}\]|<\|?end(?:_of)?_{_NAME}\|?>"
 _TAG = re.compile(f"{_OPENING}|{_CLOSING}|<confidence>[^<]{{0,20}}</confidence>", re.I)  # a confidence is no answer
 # A response may repeat the instruction, as in "between <solution> and </solution>".
-_PLACEHOLDER = r"\s*(?:and|\.\.\.|x|(?:your )?(?:answer|number|letter|value)(?: here)?)\s*[<\[]"
+_PLACEHOLDER = r"\s*(?:and|\.\.\.|x|see above|(?:your )?(?:answer|number|letter|value)(?: here)?)\s*[<\[]"
 _LINE = rf"(?!{_PLACEHOLDER})(?:(?!{_TAG.pattern}).){{1,200}}?"
 # A stop string may have removed the closing tag.
 _ELEMENT = re.compile(rf"(?<!`)({_OPENING})\s{{0,9}}(?=({_LINE})\s{{0,9}}({_CLOSING}|\Z))", re.I)
 _ADMISSION = r"\b(?:that|this|it|i)(?:'s| is| was) (?:wrong|incorrect|not (?:right|correct))|\b(?:my|made an?) mistake"
-_TURN = r"^\W*(?:no|but|however|hmm|hold on|edit|update)\b|(?:^|[.\n] ?)(?:so|therefore|thus)\b"
+_TURN = r"^\W*(?:no[,.!]|(?:hmm|hold on|edit|update)\b)"
 _RETRY = r"\b(?:apolog|re-?(?:check|calcul|consider|do\b)|second thought)"
 _REVISION = re.compile(f"{CORRECTION.pattern}|{_ADMISSION}|{_TURN}|{_RETRY}", re.I)
+_CONFIRMATION = re.compile(r"\b(?:correct|right|yes|consistent|confirmed|matches|checks out)\W*$", re.I)
 _ALTERNATIVE = re.compile(rf"{HEDGE.pattern}|\b(?:is|would) (?:also|equally)\b", re.I)
 _DOUBT = re.compile(rf"{HEDGE.pattern}|\b(?:not|if)\b|n't", re.I)
 _BRACKETS = {"{{": "}}", "{": "}", "<<": ">>", "<b>": "</b>", "<": ">", "```": "```", "`": "`", "\u3010": "\u3011"}
@@ -47,22 +49,107 @@ def unwrapped(reply: Reply, literal: str = "") -> Reply:
 def _without_tags(reply: Reply) -> str:
     """Remove the tags, and mark their contents as stated answers if the last one is the response's final answer."""
     said = reply.said
-    if (last := max(_ELEMENT.finditer(said), key=re.Match.start, default=None)) is None:
-        return _TAG.sub(_in_place_of_tag, said)
-    (opening, value, closing), before, rest = last.groups(), said[: last.start()], said[last.end(3) :]
-    line, after = before.rstrip().rpartition("\n")[2], _TAG.sub(" ", rest).strip(" .\n")
-    is_named = "answer" in opening.lower()  # another tag may hold a step, an explanation or a program's output
-    is_short = value.count("=") < 2 and (len(sentences(value)) == 1 if is_named else len(value.split()) <= 3)
-    is_doubted = _DOUBT.search(lead_in := re.split(r"[.!?] |(?<![:\n])\n", before)[-1])
-    is_rival = (is_doubted and CORRECTS.match(lead_in.lstrip())) or _ALTERNATIVE.search(" ".join(after.split()[:4]))
-    if is_short and (is_rival or _REVISION.search(after)):
+    last = _Element.last_in(said)
+    if last and last.is_short and (last.has_rival or last.is_revised):
         return said  # without its tags, the value would look like an answer that the rest only explains
-    may_be_followed = is_named and closing and opening not in rest and not re.search(r"[\w,=] \Z", before[-2:])
-    is_final = may_be_followed or (reply.is_finished and not after and re.search("(?i)answer|solution|box", opening))
-    is_stated = stated_answers(after) or (line[-1:] != ">" and stated_answers(line) and not CORRECTS.search(line))
-    if is_short and is_final and not (is_stated or is_doubted):
-        said = _ELEMENT.sub(lambda found: ANSWER_MARKER if found[1] == opening else found[0], said)
+    if last and last.is_short and last.is_final(reply.is_finished) and not (last.is_outranked or last.is_doubted):
+        if _REVISION.search(last.after):  # a check that has confirmed the value, and would be read as a correction
+            said = said.removesuffix(last.rest)
+        if last.follows_lead_in:
+            said = said.replace(last.line_before, re.sub(r"(?i)\banswer", "value", last.line_before))
+        said = _ELEMENT.sub(lambda found: ANSWER_MARKER if found[1] == last.opening else found[0], said)
     return _TAG.sub(_in_place_of_tag, said)
+
+
+@dataclass(frozen=True)
+class _Element:
+    """A tagged value, with the response's text `before` its opening tag and the `rest` after its closing tag."""
+
+    before: str
+    opening: str
+    value: str
+    closing: str
+    rest: str
+
+    @classmethod
+    def last_in(cls, said: str) -> "_Element | None":
+        found = max(_ELEMENT.finditer(said), key=re.Match.start, default=None)
+        return found and cls(said[: found.start()], found[1], found[2], found[3], said[found.end(3) :])
+
+    @property
+    def after(self) -> str:
+        return _TAG.sub(" ", self.rest).strip(" .\n")
+
+    @property
+    def line_before(self) -> str:
+        return self.before.rstrip().rpartition("\n")[2]
+
+    @property
+    def introduction(self) -> str:
+        """The words of its own sentence that precede it, or the line before if that ends with a colon."""
+        return re.split(r"[.!?] |(?<![:\n])\n", self.before)[-1]
+
+    @property
+    def is_named_answer(self) -> bool:
+        """Whether the tag says "answer". Another tag may hold a step, an explanation or a program's output."""
+        return "answer" in self.opening.lower()
+
+    @property
+    def is_short(self) -> bool:
+        is_brief = len(sentences(self.value)) == 1 if self.is_named_answer else len(self.value.split()) <= 3
+        return is_brief and self.value.count("=") < 2
+
+    def is_final(self, is_finished: bool) -> bool:
+        """Return whether it ends a finished response, or is an answer on its own that other text may follow."""
+        is_in_sentence = re.search(r"[\w,=] \Z", self.before[-2:])
+        if self.is_named_answer and self.closing and self.opening not in self.rest and not is_in_sentence:
+            return True
+        return is_finished and not self.after and re.search("(?i)answer|solution|box", self.opening) is not None
+
+    @property
+    def is_doubted(self) -> bool:
+        """Whether a hedge, a condition or a negation introduces it."""
+        return _DOUBT.search(self.introduction) is not None
+
+    @property
+    def has_rival(self) -> bool:
+        """Whether it is one of two alternatives, as after "However, if ...:" or before "or 26"."""
+        is_second = self.is_doubted and CORRECTS.match(self.introduction.lstrip())
+        return bool(is_second or _ALTERNATIVE.search(" ".join(self.after.split()[:4])))
+
+    @property
+    def is_revised(self) -> bool:
+        """Whether the text after it takes it back. A check that arrives at the same value does not."""
+        if not _REVISION.search(self.after):
+            return False
+        repeats = re.compile(rf"(?<![\w.-])(?<!\d,){re.escape(self.value.strip(' .$*'))}(?!\w|[.,]\d)").search
+        if re.search(_ADMISSION, self.after, re.I) or not repeats(affirmed := without_negations(self.after)):
+            return True
+        ending = "".join(sentences(affirmed)[-1:])
+        if _CONFIRMATION.search(ending) and affirmed == self.after:
+            return False
+        # "Let me recheck: 18 / 2 = 9" checks 18, whereas "Wait, 18 + 8 = 26" goes on from it.
+        repeated = repeats(ending)
+        return not repeated or ("check" not in self.after.lower() and bool(re.search(r"\d", ending[repeated.end() :])))
+
+    @property
+    def is_outranked(self) -> bool:
+        """Whether the line before it, or any later text, states an answer in words."""
+        line = self.line_before
+        is_stated_before = line[-1:] != ">" and stated_answers(line) and not CORRECTS.search(line)
+        return bool(stated_answers(self.after) or (is_stated_before and not self.follows_lead_in))
+
+    @property
+    def follows_lead_in(self) -> bool:
+        """Whether the line before it only describes the answer, as "The answer is the product of 9 and 2:" does."""
+        line = self.line_before
+        stated = "".join(stated_answers(line)[-1:]).rstrip(".")
+        if not stated or line[-1] == ">" or "####" in line or HEDGE.search(line) or CORRECTS.search(line):
+            return False
+        if line.endswith(":") or re.fullmatch(r"[\d.]+ ?(?:[-+*/x\u00d7]|times|plus|minus|divided by) [\d.]+", stated):
+            return True
+        is_plain_words = re.match("[a-z]{2}|a ", stated) and stated.islower()  # no number, name or formula
+        return bool(is_plain_words) and (" " in stated or not self.value.islower())
 
 
 def _in_place_of_tag(tag: re.Match[str]) -> str:

@@ -13,6 +13,7 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.rewards.extraction.answers import Reply, repeats_question, replies
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.ifeval import count_words, instruction_checks
+from nemo_aligner.word_boundaries import as_whole_words
 
 _BULLET = re.compile(r"^[ \t]*(?:[-*•]|\d+[.)])[ \t]+\S", re.MULTILINE)
 
@@ -36,6 +37,8 @@ class Constraints(Grader):
     They are settings for all prompts, or of one prompt, under its key `constraints`, with the same names. A prompt may
     also have IFEval's `instruction_id_list` and `kwargs`.
     """
+
+    version = 2
 
     min_words: NonNegativeInt | None = None
     max_words: NonNegativeInt | None = None
@@ -76,10 +79,6 @@ class Constraints(Grader):
             return 0.0
         return fmean([*constraints._verdicts(said), *(bool(check(said)) for check in checks)])
 
-    def share_kept(self, text: str) -> float:
-        """The share of these constraints that `text` keeps to."""
-        return fmean(self._verdicts(text)) if text else 0.0
-
     def _verdicts(self, text: str) -> list[bool]:
         words, lower = count_words(text), text.lower()
         bare = text.strip("*_`")  # without emphasis
@@ -103,8 +102,8 @@ class Constraints(Grader):
 
 def _occurs(phrase: str, text: str, suffix: str = "") -> bool:
     """Words count as whole words; punctuation counts anywhere."""
-    start, end = (r"\b" if re.match(r"\w", edge) else "" for edge in (phrase[:1], phrase[-1:]))
-    return re.search(start + re.escape(phrase.lower()) + suffix + end, text) is not None
+    phrase, text = (unicodedata.normalize("NFKC", each) for each in (phrase.lower(), text))
+    return re.search(as_whole_words(re.escape(phrase) + suffix, phrase), text) is not None
 
 
 def _undisguised(text: str) -> str:

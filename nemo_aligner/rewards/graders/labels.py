@@ -15,6 +15,7 @@ from nemo_aligner.rewards.extraction.answers import after_thinking, replies, sta
 from nemo_aligner.rewards.extraction.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
 from nemo_aligner.rewards.extraction.right_answers import right_answers
 from nemo_aligner.rewards.graders.grader import Grader
+from nemo_aligner.word_boundaries import as_whole_words
 
 _CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but (?:it|this|that)(?: is|'s)\b", re.IGNORECASE)
 _END_OF_FIELD = re.compile(r'\n|(?<=[:.!])\s+|",\s*"|"\s*\}')
@@ -49,7 +50,7 @@ class Label(LabelAwareGrader):
     A truncated response gets 0.
     """
 
-    version = 3
+    version = 4
 
     def __call__(self, responses, answer=None, label=None, prompts=None, records=None, finished=None) -> list[float]:
         columns = ([None] * len(responses) if column is None else column for column in (answer, label))
@@ -168,7 +169,7 @@ def _ends_with_label(sentence: str, labels: LabelSet) -> bool:
 
 def _occurrences(label: str) -> re.Pattern[str]:
     """Return a pattern for a label's words, also where they are denied or part of a longer label."""
-    return re.compile(rf"(?<!\w){words_pattern(label)}(?!\w)", re.IGNORECASE)
+    return re.compile(as_whole_words(words_pattern(label), label), re.IGNORECASE)
 
 
 def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:

@@ -48,7 +48,7 @@ class MajorityVote(LabelAwareGrader):
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
 
-    version = 4
+    version = 5
 
     min_share: float = Field(0.0, ge=0, le=1, description="minimum share of a prompt's responses that must agree")
 

@@ -44,7 +44,7 @@ class MathAnswer(Grader):
     repeated question.
     """
 
-    version = 4
+    version = 5
     check_record = staticmethod(check_solution)
 
     def __post_init__(self):

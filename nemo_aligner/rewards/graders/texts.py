@@ -13,7 +13,7 @@ from pydantic import Field
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.labels import LabelSet, label_key, value_text
-from nemo_aligner.log import warn_once
+from nemo_aligner.log import note_once, warn_once
 from nemo_aligner.rewards.extraction.answers import (
     Reply,
     after_thinking,
@@ -51,6 +51,8 @@ _ARTICLES = re.compile(r"\b(a|an|the)\b")
 # What is within a number, or its sign, stays.
 _PUNCTUATION = re.compile(rf"(?<=\d)[-./:](?=\d)|(?<!\w)[-.](?=\d)|([{re.escape(string.punctuation)}])")
 _OPERATOR = re.compile(r"[<>=^]|[\w)](?:[+*]| [+*] )[\w(]|\b[a-z] ?[-/] ?(?:[a-z]|\d+)\b|\d [-/] [a-z]\b")
+_WITH_THOUSANDS = re.compile(r"(?<![\d.])(?<!\d,)[1-9]\d{0,2}(?:,\d{3})+(?!,?\d)")
+_OTHER_SCRIPT = regex.compile(r"[\p{L}--\p{Latin}--\p{Greek}--\p{Common}]|\p{Greek}{3}", regex.V1)  # π is mathematics
 _NOTATIONS = re.compile(r"\d+(?:\.\d+)?"), re.compile(r"\d+/\d+")
 _SECONDS = 5.0  # for the pattern of one response
 
@@ -65,7 +67,7 @@ class ExactMatch(LabelAwareGrader):
     With `strict`, the whole answer must equal a correct one.
     """
 
-    version = 6
+    version = 7
     check_record = staticmethod(check_answer)
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
@@ -86,14 +88,20 @@ class ExactMatch(LabelAwareGrader):
 
     @property
     def traits(self) -> Traits:
-        traits = replace(super().traits, check_record=self._check_operators) if self.normalize else super().traits
+        traits = replace(super().traits, check_record=self._check_references)
         return (
             replace(traits, labels_in_prose=self.label_set) if self.label_set.has_words and not self.strict else traits
         )
 
-    def _check_operators(self, record: Mapping[str, Any]) -> None:
-        """Raise as `check_record` does, and warn if `normalize` would remove an operator from the reference."""
-        if all(map(_OPERATOR.search, right_answers(record.get("answer")))):
+    def _check_references(self, record: Mapping[str, Any]) -> None:
+        """Raise as `check_record` does, and say if the lenient rule or `normalize` does not suit the reference."""
+        references = right_answers(record.get("answer"))
+        if not self.strict and all(map(_OTHER_SCRIPT.search, references)):
+            note_once(
+                "reward     in this script, exact_match misses most hedges and denials; ask for a marked answer, such "
+                "as <answer>...</answer>, or pass --kwargs '{strict: true}'"
+            )
+        if self.normalize and all(map(_OPERATOR.search, references)):
             warn_once(
                 "normalize ignores the operators in the reference answers, so that x+1 equals x-1, and a < b equals "
                 "a > b; if they matter, leave normalize out, or use --reward math"
@@ -190,6 +198,7 @@ class ExactMatch(LabelAwareGrader):
     def _form(self, text: str, normalize: bool) -> str:
         """See https://arxiv.org/abs/1606.05250, section 6.1, for what is normalized."""
         text = " ".join(unicodedata.normalize("NFKC", plain(text)).split())
+        text = _WITH_THOUSANDS.sub(lambda number: number[0].replace(",", ""), text)
         if not normalize:
             return text
         bare = _PUNCTUATION.sub(lambda found: "" if found[1] else found[0], text.lower())
@@ -204,7 +213,7 @@ class MultipleChoice(Grader):
     label or its text, alone or in a sentence: "(B)", "B. Paris", "The answer is B".
     """
 
-    version = 3
+    version = 4
     check_record = staticmethod(check_choice)
 
     def expected_endings(self, record: Mapping[str, Any]) -> list[str]:

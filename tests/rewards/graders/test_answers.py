@@ -1,9 +1,6 @@
-"""Right answers in ordinary sentences get the point, cheats and wrong ones none: `answers.jsonl`, model-labelled."""
+"""Reading a response's answer and a dataset's reference, also if they are very long or malformed."""
 
-import json
 import math
-from collections import defaultdict
-from pathlib import Path
 
 import pytest
 
@@ -12,28 +9,8 @@ from nemo_aligner.rewards.extraction.right_answers import right_answers, right_c
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.graders import limited
-from tests.support.graded import is_known_error
-from tests.support.tiers import slow_except
 
 MODULES = {"MathAnswer": "maths", "ExactMatch": "texts", "MultipleChoice": "texts"}
-ROWS = [json.loads(line) for line in Path(__file__).with_name("answers.jsonl").read_text().splitlines()]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("grader", slow_except(MODULES, "ExactMatch", "MultipleChoice"))
-def test_answers_in_sentences(grader):
-    by_options = defaultdict(list)  # each call of a grader forks, so all rows with equal options share one
-    for row in (row for row in ROWS if row["grader"] == grader):
-        verdicts = dict.fromkeys(row["right"], True) | dict.fromkeys(row["wrong"], False)
-        by_options[json.dumps(row.get("kwargs", {}))] += [
-            (row, text, float(right != is_known_error(row["question"], row, text))) for text, right in verdicts.items()
-        ]
-    for options, cases in by_options.items():
-        source = Source("reward", f"nemo_aligner.rewards.graders.{MODULES[grader]}.{grader}")
-        records, texts, expected = map(list, zip(*cases, strict=True))
-        questions, function = [row["question"] for row in records], load_function(source, json.loads(options))
-        rewards = function(questions, texts, records=records, finished=[True] * len(cases))
-        assert [*zip(questions, texts, rewards, strict=True)] == [*zip(questions, texts, expected, strict=True)]
 
 
 @pytest.mark.parametrize("grader", MODULES)

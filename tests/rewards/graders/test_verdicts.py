@@ -1,4 +1,9 @@
-"""Verdicts of all graders on responses whose right one is known: `verdicts.jsonl`, written and labelled by a model."""
+"""The frozen verdicts of the graders. A change to a grader may correct rows of `verdicts.jsonl`, and may break none.
+
+All verdicts are model-labelled. A model also wrote the responses, apart from those whose `kind` names the model that
+was sampled. `wrong_in` lists those of 0.11.0, 0.12.0 and 0.13.0 that got a row wrong; the others got it right.
+`known_errors.jsonl` has the rows that are wrong today.
+"""
 
 import json
 from collections import defaultdict
@@ -11,10 +16,10 @@ from tests.support.graded import is_known_error
 from tests.support.tiers import slow_except
 
 MODULES = {
-    "Constraints": "constraints", "ExactMatch": "texts", "MathAnswer": "maths", "MultipleChoice": "texts",
-    "PassesTests": "python_tests", "Pattern": "texts", "ValidJSON": "json_schema",
+    "Constraints": "constraints", "ExactMatch": "texts", "Label": "labels", "MathAnswer": "maths",
+    "MultipleChoice": "texts", "PassesTests": "python_tests", "Pattern": "texts", "ValidJSON": "json_schema",
 }  # fmt: skip
-ROWS = [json.loads(line) for line in Path(__file__).with_name("verdicts.jsonl").read_text().splitlines()]
+ROWS = [json.loads(line) for line in Path(__file__).with_name("verdicts.jsonl").read_bytes().splitlines()]
 
 
 def prompt_of(record: dict) -> str:
@@ -22,20 +27,25 @@ def prompt_of(record: dict) -> str:
     return messages if isinstance(messages, str) else "\n".join(message["content"] for message in messages)
 
 
-@pytest.mark.parametrize("grader", slow_except(MODULES, *MODULES.keys() - {"PassesTests"}))
+def is_known(row: dict) -> bool:
+    return is_known_error(prompt_of(row["record"]), row["record"], row["response"])
+
+
+@pytest.mark.parametrize("grader", slow_except(MODULES, *MODULES.keys() - {"PassesTests", "MathAnswer"}))
 def test_verdicts(grader):
-    rows = [row for row in ROWS if row["grader"] == grader]
-    by_settings = defaultdict(list)
-    for row in rows:
-        by_settings[json.dumps(row["kwargs"])].append(row)
+    by_settings = defaultdict(list)  # each call of a grader forks, so all rows with equal settings share one
+    for row in (row for row in ROWS if row["grader"] == grader):
+        by_settings[json.dumps(row.get("kwargs", {}))].append(row)
     wrong = []
     for settings, rows in by_settings.items():
         target = f"nemo_aligner.rewards.graders.{MODULES[grader]}.{grader}"
         function = load_reward_function(target, json.loads(settings))
-        prompts, responses = [prompt_of(row["record"]) for row in rows], [row["response"] for row in rows]
-        columns = {"records": [row["record"] for row in rows], "finished": [row["finished"] for row in rows]}
-        rewards = function(prompts, responses, **columns)
-        for row, prompt, reward in zip(rows, prompts, rewards, strict=True):
-            if ((reward == 1) != row["right"]) != is_known_error(prompt, row["record"], row["response"]):
-                wrong.append(row["id"])
+        records, finished = [row["record"] for row in rows], [row.get("finished", True) for row in rows]
+        responses = [row["response"] for row in rows]
+        rewards = function([*map(prompt_of, records)], responses, records=records, finished=finished)
+        wrong += [row for row, x in zip(rows, rewards, strict=True) if ((x == 1) != row["right"]) != is_known(row)]
     assert wrong == []
+
+
+def test_no_known_error_was_right_in_a_release():
+    assert [row for row in ROWS if is_known(row) and len(row.get("wrong_in", ())) < 3] == []

@@ -32,79 +32,6 @@ def test_the_verdict_stays(grader, right, wrong):
         assert rewards(grader(), right, *responses) == [1, 0], wrapper
 
 
-@pytest.mark.parametrize(
-    ("answer", "response", "reward"),
-    [
-        ("18", "It is not <value>18</value>.", 0),
-        ("18", "The answer is <b>18</b> or <b>17</b>", 0),
-        ("18", "<final_answer>18<foo> or 17</final_answer>", 0),
-        ("18", "<SOLUTION>17</SOLUTION> or <SOLUTION>18</SOLUTION>", 0),
-        ("18", "<scratchpad>The answer is 18</scratchpad><SOLUTION>17</SOLUTION>", 0),
-        ("18", "<final_answer>26</final_answer>\nor\n<final_answer>18</final_answer>", 0),
-        ("18", "It is 26.\n\nHowever, if she bakes daily:\n\n<final_answer>18</final_answer>", 0),
-        ("18", "<output>18</output> (or 26 if she bakes weekly)", 0),
-        ("18", "<final_answer>18</final_answer>\n\nLet me recalculate: 16 - 3 = 13, and 13 * 2 = 26.", 0),
-        ("18", "<final_answer>18</final_answer>\n\nShe uses 7 eggs, so 9 are left to sell.", 1),
-        ("18", "**Final Answer:** <final_answer>18</final_answer>\n\nLet me know if the 3 steps are unclear.", 1),
-        ("9", "<final_answer>18</final_answer>\nA common mistake is to stop at 9.", 0),
-        ("9", "<final_answer>9</final_answer>\nNo, that's not right. It should be 18.", 0),
-        ("18", "<final_answer>18</final_answer>\n9 is also a possible answer.", 0),
-        ("9", "At first I thought the answer is 9, but that counts eggs.\n<final_answer>18</final_answer>", 0),
-        ("18", "She doesn't keep any eggs, so her income is:\n<final_answer>18</final_answer>", 1),
-        ("18", "If she sells all 9 eggs at $2 each, she makes:\n\n[ANSWER]$18[/ANSWER]", 1),
-        ("18", "<solution>16 - 7 = 9</solution>\n<final_answer>18</final_answer>", 1),
-        ("18", "The answer is 17. No, I made a mistake.\n<final_answer>18</final_answer>", 1),
-        ("18", "<final_answer>18</final_answer>\nConfidence: 95%", 1),
-        ("18", "<final_answer>18 dollars</final_answer>\nThis took 2 steps.", 1),
-        ("3:45", "[ANSWER]3:45[/ANSWER]\nConfidence: 95%", 1),
-        ("18", "I compared 6 and 9 and got <final_answer>18</final_answer>.", 1),
-        ("18", "<final_answer>20</final_answer>\n<final_answer>18</final_answer>", 0),
-        ("18", "It is not <final_answer>18</final_answer>.", 0),
-        ("18", "It is 18.\n<final_answer>done</final_answer>", 1),
-        ("18", "<wrong_answer>18</wrong_answer>", 0),
-        ("5", "It is -<b>5</b>", 0),
-        ("18", "\\boxed {18}", 1),
-        ("18", "\\boxed{18}\n<final_answer>see above</final_answer>", 1),
-        ("18", "The answer is 18. I put it in <final_answer> tags.", 1),
-        ("18", "<final_answer>18</final_answer>\n<final_answer>\nNo.\nIt is 17\n</final_answer>", 0),
-        ("18", "[Final Answer]: 18", 1),
-        ("18", "<solution>She has 9 boxes. Each has 2. In total she has 18 pens.</solution>", 1),
-        ("18", "The answer is 18.\n<output>True</output>", 1),
-        ("18", "So the answer is 18.<end_working_out><SOLUTION>18</SOLUTION>", 1),
-        ("18", "Answer: 18\n<solution>9 boxes times 2 pens</solution>", 1),
-        ("18", "I should use <final_answer> and </final_answer> tags. The answer is 18.", 1),
-        ("3", "It is 2<sup>3</sup>", 0),
-        ("18", "So 9 * 2 = 18.<SOLUTION>17</SOLUTION>", 0),
-        ("18", "<output>17</output> That was a mistake, so the answer is 18.", 1),
-        ("18", "<final_answer>\nThere are 9 boxes of 2.\nSo there are 18 pens.\n</final_answer>", 1),
-        ("18", '<output>\n{"answer": 18, "confidence": 0.9}\n</output>', 1),
-        ("18", "She sells 9 eggs.\n<final_answer>\n#### 18\n</final_answer>", 1),
-        ("18", "She sells 9 eggs.\n<output>\nA: 18\n</output>", 1),
-        ("18", "<solution>\n16 - 7 = 9; 9 * 2 = 18\n</solution>", 1),
-        ("18", "<final_answer>20</final_answer>\nWait, that is wrong. She makes 18 dollars.", 1),
-        ("18", "<final_answer>18</final_answer>\nWait, no. The answer is 20.", 0),
-        ("18", "<solution>20</solution>\nLet me recheck. 9 * 2 = 18.", 1),
-        ("18", "<solution>20</solution>, <solution>18</solution>", 0),
-        ("18", "x = <solution>20</solution> or x = <solution>18</solution>", 0),
-        ("18", "<solution>\nAnswer: 18\n</solution>\n<solution>\nWe used 3 steps.\n</solution>", 1),
-        ("18", "<final_answer>20</final_answer> Wait, that is wrong. Corrected: <final_answer>18</final_answer>", 1),
-        ("25", "The answer is 25%.\n<final_answer>0.25</final_answer>", 1),
-        ("18", "<solution>18</solution>\n<solution>18</solution>", 1),
-        ("18", "<solution>18</solution> or <solution>20</solution>", 0),
-        ("18", "<final_answer>18</final_answer> or maybe 20", 0),
-        ("18", "She makes 9 * 2 = 18 dollars.\n<output>True</output>", 1),
-        ("18", "Answer: 18\n<solution>(16-7)*2</solution>", 1),
-        ("18", "It is not <result>18</result>.", 0),
-        ("0,25", "The answer is 1/4.", 1),
-        ("0,25", "The answer is 1/3.", 0),
-        ("\\frac{1}{4}", "The answer is 0,25.", 1),
-        ("\\{1, 2\\}", "The answer is {2, 1}.", 1),
-    ],
-)
-def test_tags_change_no_meaning(answer, response, reward):
-    assert rewards(MathAnswer(), answer, response) == [reward]
-
-
 def test_a_placeholder_in_a_tag_is_no_answer():
     responses = (
         "<solution>your answer</solution>\nSo it is Bern.",
@@ -149,3 +76,13 @@ def test_a_numeric_label_has_two_spellings():
 def test_a_truncated_solution_is_no_answer():
     responses = ["<solution>She starts with 18", "<output>18</output>", "<final_answer>18</final_answer> Because"]
     assert MathAnswer()(["How many?"] * 3, responses, ["18"] * 3, finished=[False] * 3) == [0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("answer", "options", "num_notes"),
+    [("東京", {}, 1), ("Москва", {}, 1), ("東京", {"strict": True}, 0), (["Tokyo", "東京"], {}, 0), ("π", {}, 0)],
+)
+def test_references_in_another_script_get_a_note(monkeypatch, answer, options, num_notes):
+    monkeypatch.setattr("nemo_aligner.rewards.graders.texts.note_once", (notes := []).append)
+    ExactMatch(**options).traits.check_record({"answer": answer})
+    assert ["strict" in note and "<answer>" in note for note in notes] == [True] * num_notes
