@@ -19,14 +19,14 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test test-slow test-exhaustive test-all test-newest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
+.PHONY: install model quickstart test-core test test-slow test-exhaustive test-all test-newest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
 	@touch $(EXTRAS:%=$(INSTALLED)-%)
 
 $(INSTALLED): requirements.lock pyproject.toml
-	$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(VENV)
 	@$(BIN)/python scripts/install.py
 	@touch $@
 
@@ -62,6 +62,11 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-lo
 TRITON ?= 3.7.1
 PYTEST_KERNELS := PYTHONPATH=.triton/$(TRITON) TRITON_INTERPRET=1 $(PYTEST) -n 2 --dist load --maxschedchunk 1 \
 	tests/interpreter @tests/interpreter/cases.txt
+
+# The actor and the trainer, in about a minute.
+test-core: $(INSTALLED)-test
+	OMP_NUM_THREADS=1 $(BIN)/python -m pytest -m "not slow and not exhaustive" \
+	    tests/models/test_rs_actor.py tests/algorithms/test_rs_trainer.py
 
 # A test's marker is its tier; see tests/support/tiers.py.
 test: $(INSTALLED)-test

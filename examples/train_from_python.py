@@ -1,5 +1,7 @@
 """The library in one script: `load_from_nemo`, `RSTrainer` and `fit`.
 
+For a whole run from Python in one call, use `nemo_aligner.train`, as quickstart.ipynb does.
+
     make model
     python examples/train_from_python.py pretrained_checkpoint.restore_from_path=models/SmolLM2-135M-Instruct.nemo
 

@@ -35,7 +35,7 @@ def install_library() -> None:
         _succeeds(*PIP, "install", "--quiet", "--no-deps", "--constraint", LOCK, "uv")
     downloads = Path(sys.prefix, "downloads")  # /tmp may be too small for a CUDA build
     if not _has_locked_version("torch"):
-        _say("installing torch")
+        _say("installing torch; its CUDA build is a download of 3 GB")
         shutil.rmtree(downloads, ignore_errors=True)  # an interrupted download may have left a part of a wheel
         _run(*PIP, "download", "--no-deps", "--constraint", LOCK, "--dest", str(downloads), "torch")
         _install("--no-deps", "--no-index", "--find-links", str(downloads), "torch")
@@ -45,7 +45,6 @@ def install_library() -> None:
     _run(str(Path(sys.executable).with_name("megatron-rs")), "install-megatron")
     _say("compiling the modules that a run imports")
     _precompile()
-    _say("the library is installed")
 
 
 def install_extra(name: str) -> None:
@@ -123,7 +122,13 @@ def _installed_version(package: str) -> str | None:
 
 
 def _succeeds(*command: str, environment: dict[str, str] | None = None) -> bool:
-    return subprocess.run(command, cwd=CHECKOUT, env=environment).returncode == 0
+    """Run a command, and show its output only if it fails."""
+    done = subprocess.run(
+        command, cwd=CHECKOUT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+    )
+    if done.returncode != 0:
+        print(done.stdout, end="", file=sys.stderr, flush=True)
+    return done.returncode == 0
 
 
 def _run(*command: str) -> None:

@@ -1,4 +1,7 @@
-"""The reward of configs/quickstart.yaml: how positive a response sounds, minus a penalty if it was cut off."""
+"""The reward of configs/quickstart.yaml: how positive a response sounds, minus a penalty if it was cut off.
+
+`make quickstart` does not use this folder; its data and its reward are in examples/orders.
+"""
 
 from functools import cache
 

@@ -25,7 +25,6 @@ from nemo_aligner.convert.export.model_card import mention_card
 from nemo_aligner.convert.export.modelfile import mention_modelfile
 from nemo_aligner.convert.export.precision import mention_precision
 from nemo_aligner.convert.export.prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
-from nemo_aligner.convert.export.sampling import mention_sampling
 from nemo_aligner.errors import PAUSED, CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
@@ -178,7 +177,7 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     if place is not None:
         is_folder = place.suffix != ".nemo"
         if is_folder:
-            mention_sampling(place, trained := load_checkpoint_model_config(str(folder.archive)))
+            trained = load_checkpoint_model_config(str(folder.archive))
             mention_precision(place, trained, settings.trainer.precision, settings.model.rs.rounding)
             mention_card(place)
             mention_modelfile(place)

@@ -65,10 +65,15 @@ def label_sections(models: Mapping[str, pd.DataFrame], keeps_all: bool = True) -
     return [*sections, *_worst_confusions(models)]
 
 
-def labels_in_words(models: Mapping[str, pd.DataFrame]) -> list[str]:
-    """Return the tables of the reward by label, the accuracies and the confusions as lines for the terminal."""
+def labels_in_words(models: Mapping[str, pd.DataFrame], is_brief: bool = False) -> list[str]:
+    """Return the tables of the reward by label, the accuracies and the confusions as lines for the terminal.
+
+    With `is_brief`, a classifier gets only the accuracies.
+    """
     lines, width = [], shutil.get_terminal_size((120, 0)).columns
-    for heading, table, note, _ in label_sections(models, keeps_all=False):
+    sections = label_sections(models, keeps_all=False)
+    accuracies = [each for each in sections if "accuracy" in each.table]
+    for heading, table, note, _ in accuracies if is_brief and accuracies else sections:
         rows = [row.rstrip(" \\") for row in table.to_string(line_width=width).splitlines()]
         lines += ["", heading, *rows, *note.splitlines()]
     return lines[1:]

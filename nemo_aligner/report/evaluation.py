@@ -118,8 +118,8 @@ def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = N
 def typical_examples(heldout: pd.DataFrame) -> Iterator[str]:
     """Yield the lines for a few validation prompts of a run, each with a response before and after training.
 
-    The prompts are evenly spaced in the order of their change in reward, and then of their last reward. So if a third
-    of the answers became correct, one of three examples shows that.
+    The prompts are those whose response has changed, evenly spaced in the order of their change in reward, and then of
+    their last reward. So if a third of these responses became correct, one of three examples shows that.
     """
     if (validations := first_and_last(heldout)) is None:
         return
@@ -127,6 +127,9 @@ def typical_examples(heldout: pd.DataFrame) -> Iterator[str]:
     first, last = (rollouts.set_index("prompt").reward for rollouts in (before, after))
     changes = pd.DataFrame({"gain": last - first, "last": last}).loc[first.index.intersection(last.index)]
     ranked = changes.fillna(0).sort_values(["gain", "last"], ascending=False, kind="stable").index
+    said = ({prompt: x[1] for prompt, x in zip(of.prompt, texts_of(of), strict=True)} for of in (before, after))
+    of_first, of_last = said
+    ranked = [prompt for prompt in ranked if of_first[prompt] != of_last[prompt]] or ranked[:1]
     num_shown = min(_NUM_EXAMPLES, len(ranked))
     for prompt in (ranked[(2 * number + 1) * len(ranked) // (2 * num_shown)] for number in range(num_shown)):
         rows = pd.concat([of[of.prompt == prompt] for of in (before, after)])

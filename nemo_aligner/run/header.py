@@ -37,6 +37,12 @@ from nemo_aligner.words import counted, step_name
 SCHEMA_FILE = "response_format.txt"  # in a run's folder: the end of the system message, which inference needs too
 
 
+class _Detail(str):
+    """A line of the header that only the log and a dry run show, as a first-time user cannot act on it."""
+
+    __slots__ = ()
+
+
 def show_header(
     config: RunConfig, reward: RewardLines, trainer: RSTrainer, log_dir: Path, rate_reason: str = ""
 ) -> None:
@@ -63,7 +69,7 @@ def show_header(
         *method_lines(settings, selector, rate_reason),
         f"folder     {log_dir} (full log, responses, checkpoints)",
     ]:
-        note(line)
+        (log.info if isinstance(line, _Detail) else note)(line)
     if config.scoring.schema and torch.distributed.get_rank() == 0:
         (log_dir / SCHEMA_FILE).write_text(instruction_for(config.scoring.schema), encoding="utf-8")
     if example is not None:
@@ -172,7 +178,7 @@ def method_lines(settings: RunSettings, selector: str | None = None, rate_reason
         of_warm_up = ", also in the warm-up" if rs.sft_lr in (None, optim.lr) else f", but {rs.sft_lr:g} in the warm-up"
     yield f"optimizer  {optim.name}, learning rate {optim.lr:g}{of_warm_up}"
     if rate_reason:
-        yield f"{INDENT}{optim.lr:g} is {rate_reason}"
+        yield _Detail(f"{INDENT}{optim.lr:g} is {rate_reason}")
 
 
 def _selection_in_words(settings: RunSettings, has_responses: bool) -> str:
@@ -211,7 +217,7 @@ def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]
         which = f"the last {left_out}" if is_in_order else f"{left_out} of them at random"
         yield f"{INDENT}a step needs {per_step} prompts, so each epoch leaves out {which}"
     if trainer.cfg.val_check_interval != 0 and trainer.loop_settings.val_greedy:
-        yield f"{INDENT}for greedy scores, two more responses per validation prompt are scored (trainer.rs.val_greedy)"
+        yield _Detail(f"{INDENT}greedy scores take two more responses per validation prompt (trainer.rs.val_greedy)")
 
 
 def rows_in_words(num_used: int, whole: int, purpose: str) -> str:

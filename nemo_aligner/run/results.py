@@ -12,10 +12,9 @@ from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.command_advice import advised_command
-from nemo_aligner.configuration.command_line import read_config_file
 from nemo_aligner.configuration.flags import SFT_STEPS
 from nemo_aligner.configuration.settings import RunSettings
-from nemo_aligner.convert.export.prompt import usage_in_words
+from nemo_aligner.convert.export.prompt import usage_in_brief
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
@@ -34,10 +33,9 @@ from nemo_aligner.report.run_files import PAGE, read_rollouts
 from nemo_aligner.report.scores import changes_in_words
 from nemo_aligner.report.validation_loss import best_step, losses_in_words, read_losses, reasons_to_continue_sft
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, no_gain
-from nemo_aligner.rewards.names import is_majority_vote, is_only_label
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.run_folder import saved_settings
-from nemo_aligner.terminal import INDENT, waiting
+from nemo_aligner.terminal import waiting
 from nemo_aligner.words import step_name
 
 
@@ -65,7 +63,7 @@ def show_results(
             *best,
             *unkept_best_in_words(log_dir, heldout, num_sft_steps),
         ],
-        labels_in_words(before_and_after(heldout)),
+        labels_in_words(before_and_after(heldout), is_brief=True),
         losses_in_words(losses),
         [
             *_verdict(trainer, heldout),
@@ -100,7 +98,7 @@ def _advice(
     worse = worse_when_finished(log_dir, heldout)
     if not worse and (reason := reason_for_more_sft(*progress)):
         command = _how_to_continue(settings, trainer, log_dir, export, adds_sft=True)
-        more_sft = [f"continue   more SFT may help: {reason}", INDENT + command]
+        more_sft = [f"continue   more SFT may help, as {reason}: {command}"]
     yield from worse
     if trainer.has_updated is False:
         cause = trainer.monitor.selection.cause or "an override left no token in the loss"
@@ -117,8 +115,8 @@ def _advice(
         if more_sft:
             yield from more_sft
         elif reasons := reasons_to_continue(*progress) if len(losses) < 2 else reasons_to_continue_sft(losses):
-            yield f"continue   more steps may help: {'; '.join(reasons)}"
-            yield INDENT + _how_to_continue(settings, trainer, log_dir, export)
+            command = _how_to_continue(settings, trainer, log_dir, export)
+            yield f"continue   more steps may help, as {reasons[0]}: {command}"
 
 
 def _files(
@@ -142,21 +140,17 @@ def _files(
         can_repeat = saved_settings(log_dir) is not None and not is_ahead_of_checkpoints(archive)
         how = "; repeat with --best for the best" if can_repeat and not has_asked else ""
         remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best step")
-    yield f"{'model' if output is None else 'archive':11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
-    yield from usage_in_words(SharedPrompt.from_saved(trainer.model.cfg.get(TRAINED_PROMPT)), with_prompt)
+    if output is None or not last_is_best:  # otherwise the line on the export says where the model is
+        label = "model" if output is None else "archive"
+        yield f"{label:11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
+    yield from usage_in_brief(SharedPrompt.from_saved(trainer.model.cfg.get(TRAINED_PROMPT)), with_prompt)
     if _has_tools_as_text(trainer.model):
-        yield (
-            f"{INDENT}its chat template ignores `tools`, so the prompts described them in text; for inference, send "
-            "the same text, which the report shows"
-        )
-    if trainer.has_updated is not False and (command := _how_to_evaluate(settings, log_dir, output)):
-        yield "evaluate   compare it with the original model on a test set:"
-        yield INDENT + command
+        yield "tools      the chat template ignores `tools`, so clients must describe them in text; see the report"
     if output is None and trainer.has_updated is not False:
         is_best = best_checkpoint(log_dir) is not None and last_is_best and not is_tied
         is_best = is_best and not is_ahead_of_checkpoints(archive)
-        yield "next       export the model for transformers or vLLM:"
-        yield INDENT + _how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)
+        command = _how_to_export(settings, trainer, log_dir, log_dir if is_best else archive)
+        yield f"export     for transformers or vLLM: {command}"
 
 
 def _has_tools_as_text(model: Any) -> bool:
@@ -177,26 +171,6 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
     elif is_bf16(settings.trainer.precision):
         options["precision"] = "bf16"
     return advised_command("convert", model, log_dir / "hugging_face", **options)
-
-
-def _how_to_evaluate(settings: RunSettings, log_dir: Path, output: Path | None) -> str | None:
-    """Return the `megatron-rs evaluate` command that compares the original model with the trained one.
-
-    The trained model is the export at `output` or, if there is no complete export, the run's best model.
-
-    Returns None unless `megatron-rs train` has saved the run's settings, and they name its reward functions.
-    """
-    file, rs = saved_settings(log_dir), settings.model.rs
-    targets = [each.target for each in rs.rewards.values()] if rs.rewards else [rs.reward.target]
-    if file is None or not all(targets):
-        return None
-    model = value_at(read_config_file(file), "pretrained_checkpoint.restore_from_path")
-    is_whole_model = output is not None and not (output.suffix == ".nemo" and has_adapters(settings.model))
-    return advised_command(
-        "evaluate", model, output if is_whole_model else log_dir, config=file, prompts="TEST_FILE",
-        n=rs.num_rollouts_per_prompt if any(map(is_majority_vote, targets)) else None,
-        temperature=0 if is_only_label(targets) else None,  # its clients want the most likely label
-    )  # fmt: skip
 
 
 def _how_to_continue(

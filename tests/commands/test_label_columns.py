@@ -198,7 +198,7 @@ def test_the_proposed_command_continues_sft_on_unused_rows(model, cli):  # noqa:
     words = ["--prompts", write_classes("rows.parquet", labels), "--reward", "label", "--max-length", "8"]
     words += ["--lr", "1e-2", "--max-steps", "1", "model.rs.sft_steps=20", "trainer.rs.report=False"]
     printed = in_a_process("train", model, *words)
-    command = re.search(r"continue   more SFT may help: .*\n\s+\S+ (.*)", printed)[1]
+    command = re.search(r"continue   more SFT may help, .*: \S*megatron-rs (.*)", printed)[1]
     assert command.endswith("model.rs.sft_steps=41") and "TEST_FILE --temperature 0" in printed
     in_a_process(*shlex.split(command))
     assert OmegaConf.load("runs/rs.yaml").model.data.labelled_column == "label"

@@ -29,14 +29,14 @@ def test_uv_gets_the_indexes_of_pip():
 @pytest.mark.parametrize(
     ("failing", "expected"), [((), ["uv"]), (("uv",), ["uv", "pip"]), (("uv", "pip"), ["uv", "pip", "error"])]
 )
-def test_pip_takes_over_if_uv_fails(monkeypatch, failing, expected):
+def test_pip_takes_over_if_uv_fails(monkeypatch, capsys, failing, expected):
     events = []
 
     def run(command, **options):
         if "install" in command:
             assert command[-4:] == ("--constraint", "requirements.lock", "--editable", ".[docs]")
             events.append(command[2])
-        return subprocess.CompletedProcess(command, int(command[2] in failing), stdout="")
+        return subprocess.CompletedProcess(command, int(command[2] in failing), stdout=f"output of {command[2]}\n")
 
     monkeypatch.setattr(subprocess, "run", run)
     monkeypatch.setitem(INSTALLER["install_extra"].__globals__, "_installed_version", lambda package: "1")
@@ -45,6 +45,7 @@ def test_pip_takes_over_if_uv_fails(monkeypatch, failing, expected):
     except SystemExit as error:
         events.append(error.code.partition(":")[0])
     assert events == expected
+    assert capsys.readouterr().err.splitlines() == [f"output of {each}" for each in failing]
 
 
 def test_an_interrupted_package_is_installed_again(tmp_path):

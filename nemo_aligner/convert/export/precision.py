@@ -15,7 +15,6 @@ from nemo_aligner.hf_weights.quantization import quantization_in
 from nemo_aligner.log import log, note
 from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.settings import value_at
-from nemo_aligner.terminal import INDENT
 
 
 def mention_precision(
@@ -51,9 +50,9 @@ def mention_precision(
         return  # the weights are bf16 values already
     is_float32_export = not is_bf16(precision) if original is None else _is_in_float32(original)
     if is_float32_export:
-        note("precision  float32; loading it in bf16 would lose small updates, so convert it first:")
         in_bf16 = f"{export if export.name not in ('', '..') else export.resolve()}-bf16"
-        note(INDENT + advised_command("convert", export, in_bf16, precision="bf16"))
+        command = advised_command("convert", export, in_bf16, precision="bf16")
+        note(f"precision  float32; loading it in bf16 would lose small updates, so convert it first: {command}")
     elif rounding == "nearest":
         log.warning(
             "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "

@@ -147,6 +147,20 @@ def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]
         yield INDENT + VLLM_WITHOUT_THINKING
 
 
+def usage_in_brief(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
+    """Yield one line for each thing that a client of the trained model could get wrong without noticing it."""
+    if prompt is None:
+        return
+    if needs := [*prompt.remarks] if is_added else [*prompt.parts(), *prompt.obstacles, *prompt.remarks]:
+        can_add = prompt.parts() and not (is_added or prompt.obstacles)
+        advice = f", or export with {FLAG}" if can_add else ""
+        yield f"prompt     as in training, a client must also send {', '.join(needs)}; see the report{advice}"
+    if is_added and prompt.has_own_system:
+        yield f"caution    {REPLACES_SYSTEM[0].lower()}{REPLACES_SYSTEM[1:]}; turn that off in the client"
+    if prompt.variables.get("enable_thinking") is False:
+        yield f"vLLM       with --reasoning-parser, replies can have no content unless you add {VLLM_WITHOUT_THINKING}"
+
+
 def mention_usage(trained: DictConfig, is_asked: bool) -> None:
     """Log the prompt that an export's chat template adds, or else the prompt that a client must send.
 
