@@ -7,10 +7,8 @@ from pathlib import Path
 from nemo_aligner.rewards.functions.scorer import score, start_reward_function
 
 _KNOWN_ERRORS = Path(__file__).parents[1] / "rewards/graders/known_errors.jsonl"
-_ERRORS = {
-    (row["question"], row["answer"], row["response"])
-    for row in map(json.loads, _KNOWN_ERRORS.read_bytes().splitlines())
-}
+_ROWS = map(json.loads, _KNOWN_ERRORS.read_bytes().splitlines())
+_ERRORS = {(row["question"], row["answer"], row["response"]) for row in _ROWS}
 
 
 def is_known_error(question: str, record: dict, response: str) -> bool:
