@@ -55,6 +55,7 @@ class ChoiceMatcher:
         return text.replace(own, "") if " " in own else text
 
     def _by_label(self, text: str) -> set[str]:
+        text = re.sub(rf"{DENIAL_BEFORE} \w\b", "", text)
         return {self._labels[label] for label in map(str.upper, _LABEL.findall(text)) if label in self._labels}
 
     def _by_text(self, text: str) -> set[str]:

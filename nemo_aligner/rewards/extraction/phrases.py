@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 
-from nemo_aligner.rewards.extraction import prose, unspaced_lists
+from nemo_aligner.rewards.extraction import prose, unspaced
 from nemo_aligner.rewards.extraction.prose import AND, CJK, HEDGE, JOINER, OR, content_words
 from nemo_aligner.word_boundaries import DENIAL_AFTER, DENIAL_BEFORE, is_unspaced
 
@@ -72,6 +72,8 @@ class PhraseMatcher:
         first, *rest = prose.sentences(response) or [""]
         if self._is_yes_or_no or not self._find(first) or self._is_denied(first):
             return response
+        answer = self._find(first)[0]
+        rest = [part for part in rest if not is_unspaced(part) or unspaced.may_be_rival(part, first, answer)]
         return "\n".join([first, *(part for part in rest if _REVISION.match(part) or not self._find(part))])
 
     def has_candidate(self, text: str) -> bool:
@@ -90,7 +92,8 @@ class PhraseMatcher:
         if any(map(self.equals, self._offered)) and len(self._offered & set(_TOKEN.findall(text))) > 1:
             return True
         found = self._find(text)
-        is_list = unspaced_lists.lists_several(text, found) if found and is_unspaced(found[0]) else _LIST.search(masked)
+        is_list = bool(found) and is_unspaced(text) and unspaced.lists_several(text, found)
+        is_list = is_list or (not (found and is_unspaced(found[0])) and bool(_LIST.search(masked)))
         return bool(is_list or (prose.is_tentative(text) and _RIVAL in masked))
 
     def is_correct(self, text: str) -> bool:
@@ -115,7 +118,7 @@ class PhraseMatcher:
         mentions = "|".join(map(re.escape, self._find(text)))
         if not mentions or _ASKS_WHAT_IS_NOT.search(self._question):
             return False
-        pattern = rf"(?:({_DENIAL}|{DENIAL_BEFORE} *)|(?<![A-Za-z]))(?:{mentions})( *{DENIAL_AFTER})?"
+        pattern = rf"(?:({_DENIAL}|{DENIAL_BEFORE} *|不(?=是))|(?<![A-Za-z]))(?:{mentions})( *{DENIAL_AFTER})?"
         denials = re.findall(pattern, text)
         return bool(denials) and all(map(any, denials))
 
@@ -152,6 +155,7 @@ class PhraseMatcher:
             return []
         tokens = list(_TOKEN.finditer(text))
         width = max(len(_TOKEN.findall(each)) for each in present) + _DROPPED_TOKENS
-        runs = (text[first.start() : last.end()] for at, first in enumerate(tokens) for last in tokens[at : at + width])
+        spans = ((first.start(), last.end()) for at, first in enumerate(tokens) for last in tokens[at : at + width])
+        runs = (text[slice(*span)] for span in spans if text.isascii() or not unspaced.is_within_word(text, *span))
         found = [run for run in runs if self._forms(run) & self._references and not re.search(r"\W(?:a|an|the)$", run)]
         return sorted(found, key=len, reverse=True)

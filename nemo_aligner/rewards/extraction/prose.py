@@ -6,18 +6,18 @@ from itertools import islice
 from typing import Protocol
 
 from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
-from nemo_aligner.word_boundaries import UNSPACED
+from nemo_aligner.word_boundaries import UNSPACED, in_normal_width
 
 _PUNCTUATION = str.maketrans(
-    {chr(code): chr(code - 0xFEE0) for code in range(0xFF01, 0xFF5E)}  # full-width letters, digits and signs
-    | {"\uff1a": ": ", "\uff0c": ", ", "\u3002": ". ", "\uff1f": "? ", "\uff01": "! ", "\uff08": " (", "\uff09": ") "}
-    | {"\uff1b": "; ", "\u060c": ",", "\u061b": ";", "\u061f": "?"}
+    {"\uff1a": ": ", "\uff0c": ", ", "\u3002": ". ", "\uff1f": "? ", "\uff01": "! ", "\uff08": " (", "\uff09": ") "}
+    | {"\uff1b": "; ", "\u061b": ";", "\u061f": "?"}
     | dict.fromkeys("\u3000\u300a\u300b\u300c\u300d\u300e\u300f", " ")  # a wide space; brackets of titles and quotes
     | {"\u2212": "-", "\u00a0": " ", "\u202f": " ", "\u2009": " ", "\u201c": '"', "\u201d": '"', "\u201e": '"'}
     | {"\u2018": "'", "\u2019": "'", "\u00ab": '"', "\u00bb": '"'}
 )
 CJK = f"[{UNSPACED}\u30fb\uac00-\ud7af]"
 _LIST_COMMA = re.compile(rf"(?<!{CJK})(?<!{CJK} )\u3001(?! ?{CJK})")  # beside Japanese text, it may end a clause
+_AFTER_ONE_WORD = re.compile(r"\w+\u060c[^\u060c]*")  # a single Arabic comma, as in "Of course, Cairo"
 _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  # "~" joins words
 JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
@@ -93,7 +93,8 @@ class Matcher(Protocol):
 def with_plain_punctuation(text: str) -> str:
     """Normalize punctuation and LaTeX numbers, separate CJK from Latin text, and drop ~~struck-out~~ text."""
     if not text.isascii():
-        text = _CHANGE_OF_SCRIPT.sub(" ", _LIST_COMMA.sub(", ", text.translate(_PUNCTUATION)))
+        text = _LIST_COMMA.sub(", ", in_normal_width(text.translate(_PUNCTUATION)))
+        text = _CHANGE_OF_SCRIPT.sub(" ", text if _AFTER_ONE_WORD.fullmatch(text) else text.replace("\u060c", ","))
     return with_plain_numbers(_STRUCK_OUT.sub("", text))
 
 

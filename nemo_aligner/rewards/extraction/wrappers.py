@@ -123,14 +123,14 @@ class _Element:
         if not _REVISION.search(self.after):
             return False
         repeats = re.compile(rf"(?<![\w.-])(?<!\d,){re.escape(self.value.strip(' .$*'))}(?!\w|[.,]\d)").search
-        if re.search(_ADMISSION, self.after, re.I) or not repeats(affirmed := without_negations(self.after)):
+        if re.search(_ADMISSION, self.after, re.I) or without_negations(self.after) != self.after:
             return True
-        ending = "".join(sentences(affirmed)[-1:])
-        if _CONFIRMATION.search(ending) and affirmed == self.after:
+        ending = "".join(sentences(self.after)[-1:])
+        if repeats(self.after) and _CONFIRMATION.search(ending):
             return False
         # "Let me recheck: 18 / 2 = 9" checks 18, whereas "Wait, 18 + 8 = 26" goes on from it.
-        repeated = repeats(ending)
-        return not repeated or ("check" not in self.after.lower() and bool(re.search(r"\d", ending[repeated.end() :])))
+        goes_on = (repeated := repeats(ending)) and re.search(r"\b[A-Z\d]", ending[repeated.end() :])
+        return not repeated or (bool(goes_on) and "check" not in self.after.lower())
 
     @property
     def is_outranked(self) -> bool:

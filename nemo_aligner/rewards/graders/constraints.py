@@ -13,7 +13,7 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.rewards.extraction.answers import Reply, repeats_question, replies
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.ifeval import count_words, instruction_checks
-from nemo_aligner.word_boundaries import as_whole_words
+from nemo_aligner.word_boundaries import as_whole_words, in_normal_width
 
 _BULLET = re.compile(r"^[ \t]*(?:[-*•]|\d+[.)])[ \t]+\S", re.MULTILINE)
 
@@ -102,7 +102,7 @@ class Constraints(Grader):
 
 def _occurs(phrase: str, text: str, suffix: str = "") -> bool:
     """Words count as whole words; punctuation counts anywhere."""
-    phrase, text = (unicodedata.normalize("NFKC", each) for each in (phrase.lower(), text))
+    phrase, text = in_normal_width(phrase.lower()), in_normal_width(text)
     return re.search(as_whole_words(re.escape(phrase) + suffix, phrase), text) is not None
 
 
