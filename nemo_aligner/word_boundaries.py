@@ -6,8 +6,8 @@ import unicodedata
 HAN, HIRAGANA, KATAKANA = "\u3005\u3400-\u4dbf\u4e00-\u9fff", "\u3041-\u309f", "\u30a1-\u30fa\u30fc"
 SOUTHEAST_ASIAN = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"  # Thai, Lao, Burmese and Khmer
 UNSPACED = f"{HAN}{HIRAGANA}{KATAKANA}{SOUTHEAST_ASIAN}"  # these are the contents of character classes
-# "Is not", directly before a phrase in Chinese, and directly after it in Japanese
-DENIAL_BEFORE, DENIAL_AFTER = "(?:不是|并非)", "(?:では|じゃ)(?:な[いく]|ありません)"
+# "Not", directly before a phrase in Chinese or Thai, and directly after it in Japanese
+DENIAL_BEFORE, DENIAL_AFTER = "(?:不是?|并非|ไม่)", "(?:では|じゃ)(?:な[いく]|ありません)"
 _LETTER = rf"[^\W{UNSPACED}]"
 
 

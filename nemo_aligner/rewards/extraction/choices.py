@@ -4,7 +4,9 @@ import re
 import string
 from collections.abc import Mapping
 
-from nemo_aligner.rewards.extraction.prose import AND, HEDGE, OR
+import regex
+
+from nemo_aligner.rewards.extraction.prose import AND, HEDGE, OR, with_plain_punctuation
 from nemo_aligner.word_boundaries import DENIAL_AFTER, DENIAL_BEFORE, as_whole_words, is_unspaced
 
 # "(b)", "b)", or a capital letter or a number on its own; not the article "A" or the pronoun "I".
@@ -24,14 +26,16 @@ class ChoiceMatcher:
 
     Args:
         options: the choices' texts by label, if known. Choices labelled with digits can also be named by letter.
+        said: the whole response. If it has a label, a choice's text in a script without spaces counts only on its own.
     """
 
-    def __init__(self, reference: str, options: Mapping[str, str]):
+    def __init__(self, reference: str, options: Mapping[str, str], said: str = ""):
         self._reference, self._options = reference, options
         labels = options or (string.digits if reference.isdecimal() else string.ascii_uppercase)
         self._labels = dict(zip(string.ascii_uppercase, options, strict=False))
         self._labels |= {label.upper(): label for label in (*labels, reference)}
         self._texts = {re.sub(r"^(?:an?|the) ", "", _words(text)): label for label, text in options.items()}
+        self._has_label = is_unspaced(said) and bool(self._by_label(with_plain_punctuation(said)))
 
     def has_candidate(self, text: str) -> bool:
         if self._by_label(text):
@@ -62,9 +66,9 @@ class ChoiceMatcher:
         words, found = f" {_words(text)} ", set()
         for option in sorted(filter(None, self._texts), key=len, reverse=True):
             pattern = f" {re.escape(option)} "
-            if is_unspaced(option) and len(option) > 1:  # a single character is a part of too many words
+            if is_unspaced(option) and len(option) > 1 and not self._has_label:  # one character is in too many words
                 pattern = f"(?<!{DENIAL_BEFORE}){as_whole_words(re.escape(option), option)}(?!{DENIAL_AFTER})"
-            words, count = re.subn(pattern, "  ", words)
+            words, count = regex.subn(pattern, "  ", words)
             found |= {self._texts[option]} if count else set()
         return found
 

@@ -11,7 +11,7 @@ _TOKEN = re.compile(rf"{CJK}|(?:(?<!\w)[-.])?\d+(?:[-.,/:]\d+)*\w*|\w+")
 _DROPPED_TOKENS = 3  # that normalization may remove from an answer, such as articles
 _MAX_BARE_WORDS = 3  # of an answer without a sentence around it
 _YES_OR_NO = re.compile(
-    rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是)\b"
+    rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是的?|\b否)\b"
 )
 _ADVERB = re.compile(r"^(?:However|[A-Z][a-z]+ally), ")  # capitalized, but not a name
 _DENIAL = r"(?i:(?:^|: |(?:\b(?:is|are|was)|'s) )\**not\**|\b(?:is|are|was)n't) [\"'*`]*(?:(?:an?|the) [\"'*`]*)?"
@@ -118,7 +118,7 @@ class PhraseMatcher:
         mentions = "|".join(map(re.escape, self._find(text)))
         if not mentions or _ASKS_WHAT_IS_NOT.search(self._question):
             return False
-        pattern = rf"(?:({_DENIAL}|{DENIAL_BEFORE} *|不(?=是))|(?<![A-Za-z]))(?:{mentions})( *{DENIAL_AFTER})?"
+        pattern = rf"(?:({_DENIAL}|{DENIAL_BEFORE} *)|(?<![A-Za-z]))(?:{mentions})( *{DENIAL_AFTER})?"
         denials = re.findall(pattern, text)
         return bool(denials) and all(map(any, denials))
 

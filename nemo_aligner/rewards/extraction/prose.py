@@ -17,6 +17,7 @@ _PUNCTUATION = str.maketrans(
 )
 CJK = f"[{UNSPACED}\u30fb\uac00-\ud7af]"
 _LIST_COMMA = re.compile(rf"(?<!{CJK})(?<!{CJK} )\u3001(?! ?{CJK})")  # beside Japanese text, it may end a clause
+_WIDE_THOUSANDS = re.compile(r"(?<=[\uff10-\uff19])\uff0c(?=\d{3}(?!\d))")
 _AFTER_ONE_WORD = re.compile(r"\w+\u060c[^\u060c]*")  # a single Arabic comma, as in "Of course, Cairo"
 _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  # "~" joins words
 JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
@@ -93,7 +94,7 @@ class Matcher(Protocol):
 def with_plain_punctuation(text: str) -> str:
     """Normalize punctuation and LaTeX numbers, separate CJK from Latin text, and drop ~~struck-out~~ text."""
     if not text.isascii():
-        text = _LIST_COMMA.sub(", ", in_normal_width(text.translate(_PUNCTUATION)))
+        text = _LIST_COMMA.sub(", ", in_normal_width(_WIDE_THOUSANDS.sub(",", text).translate(_PUNCTUATION)))
         text = _CHANGE_OF_SCRIPT.sub(" ", text if _AFTER_ONE_WORD.fullmatch(text) else text.replace("\u060c", ","))
     return with_plain_numbers(_STRUCK_OUT.sub("", text))
 

@@ -9,7 +9,8 @@ from nemo_aligner.word_boundaries import HAN, HIRAGANA, KATAKANA, SOUTHEAST_ASIA
 _ANSWER = "\u2713"
 _MARKUP = re.compile(r"[\"'*`\[\]\u3010\u3011]")
 _LIST_MARKS = rf"[/|&;]|或者|还是|还有|[和与及とかや]|または|もしくは|หรือ|และ|{OR}|{AND}"
-_REVISES = re.compile(r"不[对是过]|或|还是|也[许可]|其实|いや|いえ|または|あるいは|もしくは|実は")
+_REVISES = re.compile(r"不[对是过]|或|还是|也[许可]|其实|いや|いえ|または|あるいは|もしくは|実は|すみません|抱歉")
+_COMMA = " ?[,\u3001\u30fb] ?"
 _END = r"(?= ?(?:[,.!?]|$))"
 
 
@@ -19,7 +20,8 @@ def is_within_word(text: str, start: int, end: int) -> bool:
     if _are(KATAKANA, before + word[0], 2) or _are(KATAKANA, word[-1] + after, 2):
         return True
     is_japanese = re.search(f"[{HIRAGANA}]", text) is not None  # where particles stand between the words
-    return _are(HAN, before + word[0], 2) and (is_japanese or _are(HAN, word + after, 2))
+    has_prefix = is_japanese and not _are(HAN, text[max(0, start - 2) : start], 2)  # two kanji are a word of their own
+    return _are(HAN, before + word[0], 2) and (has_prefix or _are(HAN, word + after, 2))
 
 
 def lists_several(text: str, answers: Sequence[str]) -> bool:
@@ -29,25 +31,23 @@ def lists_several(text: str, answers: Sequence[str]) -> bool:
     """
     masked = " ".join(_MARKUP.sub(" ", re.sub("|".join(map(re.escape, answers)), _ANSWER, text)).split())
     letters, size = f"{HAN}{KATAKANA}{SOUTHEAST_ASIAN}", len(answers[0])
-    name, short = (f"[{letters}]{{{min(2, size)},{most}}}" for most in ("", size + 1))
+    name, short = (f"[{letters}]{{{min(2, size)},{most}}}" for most in ("", max(size + 1, 3 * size // 2)))
     answer, marks = f"{_ANSWER}[{HAN}]?", _LIST_MARKS  # with a suffix, such as "city"
     if is_number := answers[0][0].isdigit():
         name = short = rf"\d+(?: [{HAN}])?"
         answer = f"{_ANSWER}(?: [{HAN}])?"
-    if not re.search(f"[{KATAKANA}]", answers[0]):  # there, this dot joins the parts of a name
-        marks += "|\u30fb"
     if not re.search(f"[{HIRAGANA}]", masked):  # in a Japanese sentence, this comma also ends a clause
         marks += "|\u3001"
     mark = f" ?(?:{marks}) ?"
     forms = [
         rf"{answer}{mark}{name}(?![{letters}の])|{name}{mark}{_ANSWER}",  # "の" begins a description of the answer
-        rf"^{answer} {name}{_END}",  # such as two titles, whose brackets have become spaces
+        rf"^{answer} (?![是为]){short}{_END}",  # such as two titles, whose brackets have become spaces
     ]
     # These separators also precede a description or follow a lead-in, so their lists need three items.
-    for gap in [" ?[,\u3001] ?"] if is_number else [" ?[,\u3001] ?", " "]:
+    for gap in [_COMMA] if is_number else [_COMMA, " "]:
         first = f"(?<![{letters}]){short}"
         for items in ((answer, short, short), (first, answer, short), (first, short, answer)):
-            forms.append(f"{gap.join(items)}(?:です)?(?:{gap}|{_END})")
+            forms.append(f"{gap.join(items)}(?![{letters}\\d])")
     if not _are(HIRAGANA, answers[0], size):
         forms.append(rf"{answer} ?\u3001 ?{name}(?:です)?{_END}")
     return re.search("|".join(forms), masked) is not None

@@ -10,6 +10,7 @@ from nemo_aligner.rewards.extraction.literals import is_literal
 from nemo_aligner.rewards.extraction.number_words import spelled_numbers
 from nemo_aligner.rewards.extraction.prose import AND, HEDGE, answering_clause
 from nemo_aligner.rewards.extraction.units import unit_symbol
+from nemo_aligner.word_boundaries import is_unspaced
 
 # As in Markdown: what is no formula is dollars.
 _LATEX = re.compile(
@@ -190,7 +191,9 @@ def _has(formula: str, unknown: str) -> bool:
 
 def has_words(text: str) -> bool:
     """Whether `text` is more than a formula with a unit in LaTeX."""
-    return _WORD.search(_ENVIRONMENT.sub("", _TEXT.sub("", text))) is not None
+    text = _ENVIRONMENT.sub("", _TEXT.sub("", text))
+    has_counter = is_unspaced(text) and not re.search("[十百千万亿億兆]", text)  # these would multiply the number
+    return has_counter or _WORD.search(text) is not None
 
 
 def is_words(text: str) -> bool:

@@ -22,6 +22,7 @@ _LINE = rf"(?!{_PLACEHOLDER})(?:(?!{_TAG.pattern}).){{1,200}}?"
 # A stop string may have removed the closing tag.
 _ELEMENT = re.compile(rf"(?<!`)({_OPENING})\s{{0,9}}(?=({_LINE})\s{{0,9}}({_CLOSING}|\Z))", re.I)
 _ADMISSION = r"\b(?:that|this|it|i)(?:'s| is| was) (?:wrong|incorrect|not (?:right|correct))|\b(?:my|made an?) mistake"
+_ADMISSION += r"|\bi(?: forgot|(?:'m| am) not sure)"
 _TURN = r"^\W*(?:no[,.!]|(?:hmm|hold on|edit|update)\b)"
 _RETRY = r"\b(?:apolog|re-?(?:check|calcul|consider|do\b)|second thought)"
 _REVISION = re.compile(f"{CORRECTION.pattern}|{_ADMISSION}|{_TURN}|{_RETRY}", re.I)

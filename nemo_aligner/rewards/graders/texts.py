@@ -225,7 +225,8 @@ class MultipleChoice(Grader):
 
 def judge_choice(reply: Reply, answer) -> float:
     right, options = right_choice(answer, reply.record, reply.question)
-    matcher, reply = ChoiceMatcher(right, options), unwrapped(reply, " ".join(options.values()))
+    reply = unwrapped(reply, " ".join(options.values()))
+    matcher = ChoiceMatcher(right, options, reply.said)
     if stated := stated_answers(reply.said, matcher.has_candidate):
         options = offered_options(reply.record, reply.question)
 
