@@ -11,7 +11,6 @@ _CHECKSUMS = {
         "maths": "6f85a2fb226aef9cabe2b685288e63d1a8746e77c1ff6c523c16ccf3eb338d24",
         "texts": "2d4990b036c214335d8584dcef2fa9b9d808b996b1f8c865743475cd0afa8a6c",
         "json_schema": "4336e8524df7d4f2a29fbcb271e83414e56d2d7dc58928533a269df2cb09cbab",
-        "constraints": "4d4ff8f3fc5bab7d3782574fb2fc29862a1a36ec22ee112a7b2ca8a5ac3fcbc1",
         "python_tests": "f8957251fee1b20a6263dca3bdd6d3b68357fd1e60b6ca9f84109977b0e72817",
         "judge": "6f58e2e8b3020dda5bb5ab042985a8c5b9f3a13d30d1b6bae29e41db2bd4aa21",
         "majority": "7c13967a4c1ef11fddf15b3f0cd17f9d093b4e15e0164e4ab056277299d49700",
@@ -20,14 +19,12 @@ _CHECKSUMS = {
     "0.5": {
         "maths": "6f85a2fb226aef9cabe2b685288e63d1a8746e77c1ff6c523c16ccf3eb338d24",
         "json_schema": "4336e8524df7d4f2a29fbcb271e83414e56d2d7dc58928533a269df2cb09cbab",
-        "constraints": "4d4ff8f3fc5bab7d3782574fb2fc29862a1a36ec22ee112a7b2ca8a5ac3fcbc1",
         "majority": "7c13967a4c1ef11fddf15b3f0cd17f9d093b4e15e0164e4ab056277299d49700",
         "judge": "687faaa2fe6f7c4f69b3d4d1e06fe3676a0d9fc4fde312311061713b8c452e0e",
         "server": "7ee13ac398cc4ed3928c6bbff39c9e350dea309d70635f4029ebedb9813ee30a",
     },
     "0.4": {
         "json_schema": "4336e8524df7d4f2a29fbcb271e83414e56d2d7dc58928533a269df2cb09cbab",
-        "constraints": "4d4ff8f3fc5bab7d3782574fb2fc29862a1a36ec22ee112a7b2ca8a5ac3fcbc1",
         "judge": "0bf11274656053348b6842e878d1efc3e1f371ded2f5f8fbc8cc0e8e44215b17",
     },
 }

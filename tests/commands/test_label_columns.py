@@ -199,7 +199,7 @@ def test_the_proposed_command_continues_sft_on_unused_rows(model, cli):  # noqa:
     words += ["--lr", "1e-2", "--max-steps", "1", "model.rs.sft_steps=20", "trainer.rs.report=False"]
     printed = in_a_process("train", model, *words)
     command = re.search(r"continue   more SFT may help, .*: \S*megatron-rs (.*)", printed)[1]
-    assert command.endswith("model.rs.sft_steps=41") and "TEST_FILE --temperature 0" in printed
+    assert command.endswith("model.rs.sft_steps=41")
     in_a_process(*shlex.split(command))
     assert OmegaConf.load("runs/rs.yaml").model.data.labelled_column == "label"
     learned = read("runs/rs/rollouts/sft_rank0.jsonl")

@@ -162,7 +162,7 @@ def test_a_run_keeps_its_labels(model, cli):  # noqa: F811
     words = ["train", model, "--prompts", "films.jsonl", "--reward", "label", "--max-length", "8"]
     words += ["model.rs.sft_steps=2", "trainer.rs.report=False"]
     printed = in_a_process(*words, "--labels", "bad,good", "--max-steps", "1")
-    assert "confusion table after training" in printed
+    assert "balanced accuracy" in printed and "confusion table" not in printed
     assert {row["response"].strip() for row in read("runs/rs/rollouts/sft_rank0.jsonl")} == {"bad", "good"}
     printed = in_a_process(*words, "--max-steps", "2")
     assert "0 = 'bad' (20)" in printed and "changed settings" not in printed

@@ -157,9 +157,15 @@ def test_reasons_to_continue(solved, num_seen, expected):
 @pytest.mark.parametrize(("num_solved", "expected"), [(10, 0), (33, 1), (67, 2), (100, 3)])
 def test_the_closing_examples_are_typical(monkeypatch, num_solved, expected):
     heldout = validations({0: 0, 5: num_solved}).iloc[::-1]  # the first prompts stay unsolved
-    monkeypatch.setattr(evaluation, "texts_of", lambda rows: [("question", "answer")] * len(rows))
+    monkeypatch.setattr(evaluation, "texts_of", lambda rows: [("question", f"of step {step}") for step in rows.step])
     lines = [line for line in evaluation.typical_examples(heldout) if line.startswith("  after")]
     assert len(lines) == 3 and sum(line.endswith("reward 1") for line in lines) == expected
+
+
+def test_the_closing_examples_have_responses_that_differ(monkeypatch):
+    monkeypatch.setattr(evaluation, "texts_of", lambda rows: [("question", str(reward)) for reward in rows.reward])
+    lines = [*evaluation.typical_examples(validations({0: 0, 5: 10}))]
+    assert [line.split()[-1] for line in lines if line.startswith("  ")] == ["0", "1"] * 3
 
 
 def test_a_run_without_any_reward_is_not_advised_to_continue():

@@ -215,7 +215,8 @@ def run(finished_run, monkeypatch):
 
 
 def test_the_closing_lines_and_the_report_say_how_to_use_the_model(run):
-    assert all(line in run for line in (SYSTEM, EXAMPLES, '{"tone": "kind"}', "an export with --with-prompt"))
+    (line,) = (line for line in run.splitlines() if line.startswith("prompt "))
+    assert all(part in line for part in (SYSTEM, EXAMPLES, "variables of the chat template", "with --with-prompt"))
     prompt = prompt_of_snippet("run")
     assert prompt == read("run/rollouts/val_rank0.jsonl")[0]["prompt"] and prompt.startswith("s:secret")
 
@@ -229,7 +230,7 @@ def test_the_snippet_of_a_run_with_tools_and_without_an_export(run, monkeypatch)
     printed = in_a_process("train", "model", *flags, "--max-steps", "1", "--run", "tools", *lengths)
     prompt, question = prompt_of_snippet("tools"), read("tools/rollouts/val_rank0.jsonl")[0]["chat"]["messages"][-1]
     assert prompt.startswith("s:You can call") and prompt.endswith(f"u:{question['content']}<|endoftext|>akind:")
-    assert "--with-prompt cannot build this prompt" in printed
+    assert "a client must also send" in printed and "or export with --with-prompt" not in printed
 
 
 def test_the_export_adds_the_prompt_only_with_the_flag(run):

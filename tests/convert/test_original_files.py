@@ -203,11 +203,11 @@ def test_the_files_last_through_lora_a_resume_the_best_checkpoint_and_a_second_r
     write("prompts.jsonl", [{"question": f"fox {n}"} for n in range(10)])
     flags = "--prompts prompts.jsonl --reward mine.py:length --batch-size 4 -n 2 --max-length 4 --train-on-truncated"
     for steps in "12":
-        printed = in_a_process(
+        in_a_process(
             "train", "original", *f"{flags} --lora --best --run a --output out_a".split(), "--max-steps", steps
         )
     in_a_process("train", "a", *f"{flags} --max-steps 1 --run b".split())
-    in_a_process("convert", "b", "out_b")
+    printed = in_a_process("convert", "b", "out_b")
     assert changes(original, tmp_path / "out_a") == changes(original, tmp_path / "out_b") == {}
     assert f"validation used {SAMPLED}" in " ".join(printed.split())
 

@@ -10,9 +10,8 @@ from nemo_aligner.sampling.journal import Journal
 
 
 def description() -> str:
-    return load_function(
-        Source("reward", "nemo_aligner.rewards.graders.constraints.Constraints"), {"max_words": 5}
-    ).description
+    settings = {"url": "http://127.0.0.1:1/v1", "model": "judge"}
+    return load_function(Source("reward", "nemo_aligner.rewards.graders.judge.ModelJudge"), settings).description
 
 
 @pytest.mark.parametrize("release", [None, "0.5", "0.6"])

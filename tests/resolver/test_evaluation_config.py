@@ -1,6 +1,5 @@
 """`evaluate --config` takes from a run what the same flags would give."""
 
-import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -74,12 +73,11 @@ def test_mistakes(invoke, text, more, problem):  # noqa: F811
 
 
 @pytest.mark.slow
-def test_the_command_that_a_run_prints_works(invoke, tiny_hf):  # noqa: F811
+def test_a_runs_config_evaluates_it(invoke, tiny_hf):  # noqa: F811
     write("p.jsonl", [{"q": f"fox {number}", "a": str(number % 2)} for number in range(10)])
     data = "--prompts", "p.jsonl", "--columns", "{text: q, answer: a}", "--max-length", 3, "--train-on-truncated"
-    printed = in_a_process("train", tiny_hf, *data, *REWARDS[:4], "--batch-size", 4, "--max-steps", 1)
-    (command,) = (line for line in printed.splitlines() if "megatron-rs evaluate" in line)
-    in_a_process(*shlex.split(command.replace("TEST_FILE", "p.jsonl"))[1:])
+    in_a_process("train", tiny_hf, *data, *REWARDS[:4], "--batch-size", 4, "--max-steps", 1)
+    in_a_process("evaluate", tiny_hf, "runs/rs", "--config", "runs/rs.yaml", "--prompts", "p.jsonl")
     lines = read("runs/evaluation/rs.jsonl")
     assert len(lines) == 10 and max(line["num_tokens"] for line in lines) == 3
     assert [line["reward"] for line in lines] == pytest.approx([1e5 * len(line["response"]) for line in lines])
