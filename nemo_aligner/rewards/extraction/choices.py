@@ -34,7 +34,8 @@ class ChoiceMatcher:
         labels = options or (string.digits if reference.isdecimal() else string.ascii_uppercase)
         self._labels = dict(zip(string.ascii_uppercase, options, strict=False))
         self._labels |= {label.upper(): label for label in (*labels, reference)}
-        self._texts = {re.sub(r"^(?:an?|the) ", "", _words(text)): label for label, text in options.items()}
+        texts = {label: with_plain_punctuation(text) if is_unspaced(text) else text for label, text in options.items()}
+        self._texts = {re.sub(r"^(?:an?|the) ", "", _words(text)): label for label, text in texts.items()}
         self._has_label = is_unspaced(said) and bool(self._by_label(with_plain_punctuation(said)))
 
     def has_candidate(self, text: str) -> bool:

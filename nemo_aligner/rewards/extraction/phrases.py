@@ -11,7 +11,8 @@ _TOKEN = re.compile(rf"{CJK}|(?:(?<!\w)[-.])?\d+(?:[-.,/:]\d+)*\w*|\w+")
 _DROPPED_TOKENS = 3  # that normalization may remove from an answer, such as articles
 _MAX_BARE_WORDS = 3  # of an answer without a sentence around it
 _YES_OR_NO = re.compile(
-    rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是的?|\b否)\b"
+    rf"(?:\b(?:yes|true|false|ja|nein|oui|non|sí|no(?! (?!{AND}|{OR}|(?:but|in|if|for|yes)\b)\w))|不?是的?"
+    r"|\b(?:否|はい|いいえ)(?:です)?)\b"
 )
 _ADVERB = re.compile(r"^(?:However|[A-Z][a-z]+ally), ")  # capitalized, but not a name
 _DENIAL = r"(?i:(?:^|: |(?:\b(?:is|are|was)|'s) )\**not\**|\b(?:is|are|was)n't) [\"'*`]*(?:(?:an?|the) [\"'*`]*)?"
@@ -101,6 +102,9 @@ class PhraseMatcher:
             return True
         if text.strip(" .'\"") in self._question or self._is_denied(text):
             return False
+        if self._is_yes_or_no and all(map(is_unspaced, self._references)):  # 是 also means "is"
+            words = _YES_OR_NO.findall(text.lower())
+            return any(self.equals(word) or self.equals(re.sub("的|です", "", word)) for word in words)
         masked = self._masked(text)
         if _MATCH not in masked or re.fullmatch(rf"(?i:an?|the) {_MATCH}\W*", masked):
             return False  # an article counts, unless it is normalized away
