@@ -85,8 +85,8 @@ class _Walk:
 
     def digest(self, value: Any) -> str:
         kind = type(value)
-        if kind is str and not self._is_in_data:
-            self.texts.add(value)
+        if kind in (str, bytes) and not self._is_in_data:
+            self.texts.add(value if kind is str else value.decode(errors="replace"))
         if kind is str or kind in _SCALARS:
             return hex(value) if kind is int else ascii(value)  # Python limits the digits of a decimal integer
         if kind in (bytes, bytearray):

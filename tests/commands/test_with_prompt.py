@@ -216,7 +216,7 @@ def run(finished_run, monkeypatch):
 
 def test_the_closing_lines_and_the_report_say_how_to_use_the_model(run):
     (line,) = (line for line in run.splitlines() if line.startswith("prompt "))
-    assert all(part in line for part in (SYSTEM, EXAMPLES, "variables of the chat template", "with --with-prompt"))
+    assert "a system message, example turns, variables of the chat template; see the report, or export with" in line
     prompt = prompt_of_snippet("run")
     assert prompt == read("run/rollouts/val_rank0.jsonl")[0]["prompt"] and prompt.startswith("s:secret")
 

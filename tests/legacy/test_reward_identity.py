@@ -7,15 +7,15 @@ from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.legacy_identity import _as_in_release
 from nemo_aligner.sampling.journal import Journal
-
-
-def description() -> str:
-    settings = {"url": "http://127.0.0.1:1/v1", "model": "judge"}
-    return load_function(Source("reward", "nemo_aligner.rewards.graders.judge.ModelJudge"), settings).description
+from tests.support.mock_endpoint import server  # noqa: F401
 
 
 @pytest.mark.parametrize("release", [None, "0.5", "0.6"])
-def test_saved_rewards_outlive_a_release_but_not_a_new_version(tmp_path, monkeypatch, release):
+def test_saved_rewards_outlive_a_release_but_not_a_new_version(tmp_path, monkeypatch, release, server):  # noqa: F811
+    def description() -> str:
+        source = Source("reward", "nemo_aligner.rewards.graders.judge.ModelJudge")
+        return load_function(source, {"url": server.url, "model": "teacher"}).description
+
     earlier = Journal(tmp_path / "journal", _as_in_release(description(), release) if release else description())
     earlier.add_scores([(0, 0, {"reward": 1.0})])
     earlier.close()

@@ -120,6 +120,7 @@ def test_a_docstring_counts_only_for_a_tool():
     before = Reach.of(tool), Reach.of(tool, has_schema=True)
     tool.__doc__ = "Another description."
     assert Reach.of(tool) == before[0] and Reach.of(tool, has_schema=True) != before[1] and not before[0].texts
+    assert Reach.of(lambda text: b"<think>" in text.encode()).texts == {"<think>"}
 
 
 def test_a_package_from_pip_install_target_is_not_the_users(tmp_path):
