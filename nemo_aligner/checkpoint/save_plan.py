@@ -3,15 +3,17 @@
 A run's folder holds the last checkpoint and the best model, which share files while they are of the same step. After an
 end or a stop, it may also hold an archive. The result is the next archive, and the export if that could fit at all.
 
-    The disk has room for                  After a save during training      After the save at an end or a stop
+    The disk has room for                  After a save during training      After the save at the end of a run
     the new checkpoint beside the old      new checkpoint, best so far,      new checkpoint, best so far, new archive
       one, and then the result               any old archive
     the new checkpoint only in place of    what it held before               new checkpoint, best so far, new archive,
       the old one, and the result                                              which holds the weights meanwhile
     only the result                        what it held before               old checkpoint and best, new archive
 
-A stop writes an archive only if its checkpoint has been skipped. An old archive stays until the new one replaces it, or
-is deleted just before if both do not fit. No file is deleted unless another has weights that are at least as new.
+A run that is stopped first saves as during training. If that checkpoint is skipped, it saves again as at its end.
+
+An old archive stays until the new one replaces it, or is deleted just before if both do not fit. No file is deleted
+unless another has weights that are at least as new.
 """
 
 import enum
@@ -69,6 +71,22 @@ class Disk:
         """Whether the new checkpoint can be written beside the old ones, and leaves room for the result."""
         return self.checkpoint <= self.free and self.leaves_room
 
+    @property
+    def spare(self) -> int:
+        """What deleting the old archive would free, if that may be deleted now."""
+        return self.old_archive if self.is_old_archive_spare else 0
+
+    @property
+    def free_after_exchange(self) -> float:
+        """What is free once the new archive and the new checkpoint have both replaced the old ones."""
+        return self.free + self.old_archive - self.archive + self.replaced - self.checkpoint
+
+    @property
+    def exchange_fits(self) -> bool:
+        """Whether the archive can be written first, and then the new checkpoint in place of the old ones."""
+        archive_fits = 0 < self.archive <= self.free + self.spare
+        return archive_fits and self.replaced > 0 and self.free_after_exchange >= 0 and self.leaves_room
+
 
 def plan_save(disk: Disk, is_end: bool, wants_best: bool) -> list[Action]:
     """Return the actions of a save, in order.
@@ -79,18 +97,18 @@ def plan_save(disk: Disk, is_end: bool, wants_best: bool) -> list[Action]:
     """
     if not is_end:
         return [Action.WRITE_CHECKPOINT if disk.checkpoint_fits else Action.SKIP_CHECKPOINT]
-    free_after = disk.free - disk.checkpoint + disk.replaced
-    spare = disk.old_archive if disk.is_old_archive_spare and disk.archive else 0
     if disk.checkpoint_fits:
+        free_after = disk.free - disk.checkpoint + disk.replaced
         return [Action.WRITE_CHECKPOINT, *_making_room(disk, free_after, disk.old_archive), Action.WRITE_RESULT]
-    if replace(disk, free=disk.free + spare, old_archive=disk.old_archive - spare).checkpoint_fits:
+    if replace(disk, free=disk.free + disk.spare, old_archive=disk.old_archive - disk.spare).checkpoint_fits:
         return [Action.DELETE_ARCHIVE, Action.WRITE_CHECKPOINT, Action.WRITE_RESULT]
-    first = _making_room(disk, disk.free, spare)
-    free_after += disk.old_archive - disk.archive
-    if disk.archive and disk.replaced and disk.leaves_room and free_after >= 0 and disk.free + spare >= disk.archive:
-        exchange = [*first, Action.WRITE_LAST_MODEL, Action.DELETE_REPLACED, Action.WRITE_CHECKPOINT]
-        return exchange + ([*_making_room(disk, free_after, disk.archive), Action.WRITE_RESULT] if wants_best else [])
-    return [Action.SKIP_CHECKPOINT, *first, Action.WRITE_RESULT]
+    first = _making_room(disk, disk.free, disk.spare)
+    if not disk.exchange_fits:
+        return [Action.SKIP_CHECKPOINT, *first, Action.WRITE_RESULT]
+    exchange = [*first, Action.WRITE_LAST_MODEL, Action.DELETE_REPLACED, Action.WRITE_CHECKPOINT]
+    if not wants_best:
+        return exchange
+    return [*exchange, *_making_room(disk, disk.free_after_exchange, disk.archive), Action.WRITE_RESULT]
 
 
 def _making_room(disk: Disk, free: float, spare: int) -> list[Action]:

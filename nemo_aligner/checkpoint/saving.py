@@ -36,7 +36,7 @@ from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.disk import DISK_IS_FULL, free_bytes, size_in_words
 from nemo_aligner.distributed.agreement import from_first_process
-from nemo_aligner.log import log
+from nemo_aligner.log import log, note
 
 
 @dataclass(frozen=True)
@@ -170,7 +170,7 @@ class RunCheckpoints(Checkpoints):
         if self.has_failed and self._save.is_end:
             return f"the model is in {self._archive}; the same command repeats the unsaved steps"
         if self.keeps_last and self._callback.last_model_path:
-            return CONTINUES
+            return CONTINUES + ", and repeats the unsaved steps" * self.has_failed
         if not self.keeps_last and self._callback.save_nemo_on_train_end:
             return f"the model is in {self._archive}"
         return "its last state is not saved"
@@ -270,6 +270,7 @@ class RunCheckpoints(Checkpoints):
     def _delete_replaced(self) -> None:
         """Move the checkpoints that this save replaces among the incomplete ones, which the writer deletes first."""
         self._save.has_deleted_replaced = True
+        note("disk       the archive has this step, so its checkpoint can now take the room of the last one")
         with failing_on_all_ranks():
             for path in self._replaced() if is_global_rank_zero() else ():
                 (path.parent / PARTIAL).mkdir(exist_ok=True)

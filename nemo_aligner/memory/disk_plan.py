@@ -169,7 +169,7 @@ class DiskPlan:
         """
         if newest_complete_checkpoint(self.folder, settles=False) is not None:
             if free < self.checkpoint:
-                return "this run will save no other before its end, so a crash would lose all new steps"
+                return "this run will save none during training, so a crash would lose all new steps"
             return None
         if room < self.checkpoint:
             return "this run will save none, so it can be neither resumed nor extended"

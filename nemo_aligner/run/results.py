@@ -139,7 +139,7 @@ def _files(
         has_asked = settings.exp_manager.checkpoint_callback_params.save_best_model
         can_repeat = saved_settings(log_dir) is not None and not is_ahead_of_checkpoints(archive)
         how = "; repeat with --best for the best" if can_repeat and not has_asked else ""
-        remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best step")
+        remarks.append(f"the last step{how}" if step_of_archive(archive) is None else "the best saved step")
     if output is None or not last_is_best:  # otherwise the line on the export says where the model is
         label = "model" if output is None else "archive"
         yield f"{label:11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
