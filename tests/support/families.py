@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import transformers
+from packaging.version import Version
 from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM
 
 from tests.support.tiny import convert_on_cpu, load_actor, save_tiny_llama
@@ -51,6 +53,8 @@ GRANITE_4 = {
     **family("granitemoehybrid"), **GRANITE, "num_local_experts": 0, "num_experts_per_tok": 0,
     "shared_intermediate_size": 48, "mamba_n_heads": 8, "mamba_d_state": 16, "mamba_chunk_size": 16,
 }  # fmt: skip
+# Before 5.23, transformers normalizes the output of Granite's Mamba layers over all channels, not within each group.
+GRANITE_GROUPS = 2 if Version(transformers.__version__) >= Version("5.23") else 1
 GRANITE_EXPERTS = {"num_local_experts": 8, "num_experts_per_tok": 3, "intermediate_size": 40}
 MODELS = {
     "llama_3": {**LLAMA, "tie_word_embeddings": False, "rope_theta": 500000.0},
@@ -118,7 +122,7 @@ MODELS = {
         **GRANITE_EXPERTS,
         "layer_types": ["mamba", "attention"],
         "position_embedding_type": "nope",
-        "mamba_n_groups": 2,
+        "mamba_n_groups": GRANITE_GROUPS,
     },
     "olmo3": {
         **family("olmo3"),
