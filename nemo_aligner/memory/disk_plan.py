@@ -174,5 +174,5 @@ class DiskPlan:
         if room < self.checkpoint:
             return "this run will save none, so it can be neither resumed nor extended"
         if room < self.checkpoint + self.best or free < 2 * self.checkpoint + self.best:
-            return "some will be skipped, as each stays until the next is complete, so a crash may lose many steps"
+            return "some may be skipped, as each stays until the next is complete, so a crash may lose many steps"
         return None

@@ -63,7 +63,7 @@ def test_a_file_system_that_misreports_its_space_refuses_nothing(check):
         (16, {"output": "run/checkpoints/run.nemo"}, ["will save none"]),
         (2.5 * 15, {}, ["will save none"]),
         (130, {}, ["will save none"]),  # a checkpoint takes 105 GiB, and would leave no room for the export
-        (140, {}, ["some will be skipped"]),
+        (140, {}, ["some may be skipped"]),
         (260, {}, []),
         (1.5 * 15, {"lora": True}, []),
         (5, {"lora": True}, ["trained needs"]),
@@ -86,7 +86,7 @@ def test_what_a_killed_save_has_left_counts_as_free(check):
 def test_an_export_on_another_disk_takes_no_room_from_checkpoints(check, monkeypatch):
     monkeypatch.setattr(disk_plan, "are_on_one_disk", lambda first, second: False)
     (warning,) = check(130)
-    assert "some will be skipped" in warning
+    assert "some may be skipped" in warning
 
 
 def test_the_lines_add_up_what_goes_to_one_file_system(machine):
