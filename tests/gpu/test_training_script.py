@@ -85,7 +85,8 @@ def run_script(workplace: Path, name: str, *overrides: str) -> Path:
     ranks = nodes_that_share_a_gpu() if TWO_NODES[-1] in overrides else None
     process = ForkedScript(command, workplace, {**environment(), "NVIDIA_TF32_OVERRIDE": "0"}, ranks=ranks)
     output, errors = process.communicate()
-    assert process.returncode == 0, errors[-5000:]
+    # When one rank fails, NCCL's long report on the others hides the cause, so the whole output is shown.
+    assert process.returncode == 0, f"exit codes {[rank.exitcode for rank in process.ranks]}\n{errors}"
     assert "no CUDA graphs" not in output + errors  # not even with tensor parallelism
     return workplace / name
 
