@@ -84,8 +84,8 @@ def check(lines: list[str], num_printed: int) -> None:
     scores = shown.index("2 validation prompts, steps 0 and 2; means ± standard errors")
     assert names[first + 3] == "example" and names[first:scores].count("example") == 2  # long responses wrap
     assert "model      run/checkpoints/run.nemo" in shown[first:]
-    last = names[names.index("report") :]  # a terminal breaks the long command after "evaluate"
-    assert last[:4] == ["report", "model", "prompt", "evaluate"] and last[-1] == "next"
+    last = names[names.index("report") :]  # a terminal may break the long command after "export"
+    assert last[:4] == ["report", "model", "prompt", "export"] and len(last) <= 5
 
 
 def test_nothing_is_drawn_anew_in_a_notebook(monkeypatch):

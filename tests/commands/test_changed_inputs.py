@@ -12,7 +12,7 @@ from tests.support.commands import in_a_process, invoke  # noqa: F401
 def test_a_run_warns_of_a_corrected_grader_or_edited_reward_code(invoke, tiny_nemo):  # noqa: F811
     def changes():
         printed = in_a_process("train", str(tiny_nemo), *flags.split()).splitlines()
-        return [line.split()[4] for line in printed if "may not be comparable" in line]
+        return [line.split()[4] for line in printed if "has changed, by an edit or an upgrade" in line]
 
     flags = "--prompts prompts.jsonl --reward exact_match --reward mine.py:length --run run --max-steps 1"
     flags += " --batch-size 2 -n 2 --max-length 4 --train-on-truncated"

@@ -311,7 +311,7 @@ def test_a_full_disk_is_reported_and_survived(workplace, zygote, undisturbed):
     # two steps fail to write their last checkpoint, and their best one if they improve on the step before
     assert 2 <= len(complaints) <= 4
     assert all("a crash would now lose the steps since" in line and "step=1-" in line for line in complaints)
-    assert "0.0 MiB are free beside the final model" in complaints[0] and "No space left on device" in complaints[-1]
+    assert "and 0.0 MiB are free;" in complaints[0] and "No space left on device" in complaints[-1]
     checkpoints = workplace / "full/checkpoints"
     assert read_counters(newest_complete_checkpoint(checkpoints))["step"] == NUM_STEPS
     assert len(list(checkpoints.glob("*-last"))) == 1

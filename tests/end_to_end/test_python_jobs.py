@@ -94,7 +94,7 @@ def test_a_finished_run_accepts_a_moved_function_and_rejects_a_changed_one(tiny_
         ).stdout
 
     first = printed_by(program := call(tiny_hf, max_steps=1))
-    assert "nemo_aligner.train(" in first and not re.search(r" --\w|megatron-rs ", first), first
+    assert "nemo_aligner.convert_model(" in first and not re.search(r" --\w|megatron-rs ", first), first
     again = printed_by("# moved\n" + program.replace("(responses):\n", '(responses):\n    """Score."""\n'))
     assert "nothing is left to train" in again and "has changed" not in again, again
     changed = printed_by(program.replace("% 3", "% 4").replace("'trained'", "'other'"))

@@ -428,6 +428,7 @@ def test_a_row_goes_on_behind_an_answer_as_if_it_had_begun_there(generating, mon
     engine, found, due = Engine([actor.model], max_rows=4), {}, []
     rows = [new_row(index, 0)(prompt) for index, prompt in enumerate(prompts)]
     engine.begin(shared_prompts(rows), decoding, EndsAtOddLengths(), longest=120)
+    engine._longest_seen = 120  # a KV cache that is not paged would otherwise grow later, and prefill its rows again
     for step in itertools.count():
         assert step < 1000
         for row in engine.step():
