@@ -45,16 +45,13 @@ class Inputs:
                 names[keyword] = self._write_data(keyword, ".json", json.dumps(value).encode())
             elif keyword == "chat_template" and isinstance(value, str) and ("{{" in value or "{%" in value):
                 names[keyword] = self._write_data(keyword, ".jinja", value.encode())
-        code = [(keyword, each) for keyword in CODE if keyword in values for each in _as_list(values[keyword])]
-        rewards, tools = ([each for each in code if (each[0] == "reward") is wanted] for wanted in (True, False))
         # Each reward has a process of its own. The tools and the environment share one, and thus their variables.
-        found = [*(self._code_names([each])[0] for each in rewards), *self._code_names(tools)]
+        rewards = _as_list(values.get("reward", []))
+        shared = [(keyword, x) for keyword in CODE if keyword != "reward" for x in _as_list(values.get(keyword, []))]
+        found = iter([*map(self._reward_name, rewards), *self._code_names(shared)])  # in the order of CODE
         for keyword in (keyword for keyword in CODE if keyword in values):
-            own = [name for (its, _), name in zip([*rewards, *tools], found, strict=True) if its == keyword]
-            names[keyword] = own if isinstance(values[keyword], list | tuple) else own[0]
-        for (_, reward), name in zip(rewards, found, strict=False):
-            view = getattr(reward, "reward_sees", None) or getattr(getattr(reward, "func", None), "reward_sees", None)
-            self.views |= {name: view} if isinstance(view, str) else {}
+            is_list = isinstance(values[keyword], list | tuple)
+            names[keyword] = [next(found) for _ in values[keyword]] if is_list else next(found)
         return names
 
     def data(self, keyword: str, data: Any) -> Any:
@@ -74,6 +71,14 @@ class Inputs:
         if not (rows := [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword)]):
             raise ConfigError(f"{keyword} has no rows")
         return self._write_data(keyword, ".jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
+
+    def _reward_name(self, reward: Any) -> Any:
+        """Return the name by which the command finds a reward, and record its attribute `reward_sees`."""
+        (name,) = self._code_names([("reward", reward)])
+        view = getattr(reward, "reward_sees", None) or getattr(getattr(reward, "func", None), "reward_sees", None)
+        if isinstance(view, str):
+            self.views[name] = view
+        return name
 
     def _code_names(self, given: list[tuple[str, Any]]) -> list[Any]:
         """Return the names by which the command finds the functions and classes that run in one process.
