@@ -17,7 +17,7 @@ from typing import Any, get_type_hints
 
 import cloudpickle
 
-_CACHED = type(functools.cache(len))
+from nemo_aligner.rewards.reach import CACHED_FUNCTION
 
 
 def pickled_together(given: Sequence[object], codes: list[CodeType] | None = None) -> list[bytes]:
@@ -74,11 +74,11 @@ class _Pickler(cloudpickle.Pickler):
         kind = type(value)
         if kind is CodeType:
             self.codes.append(value)
-        elif (kind in (FunctionType, _CACHED) or issubclass(kind, type)) and value.__module__ == "__main__":
+        elif (kind in (FunctionType, CACHED_FUNCTION) or issubclass(kind, type)) and value.__module__ == "__main__":
             self._define(value)
         if issubclass(kind, type) and vars(value).get("__pydantic_complete__") is False and not _is_importable(value):
             _resolve_forward_references(value)
-        if kind is _CACHED and not _is_importable(value):
+        if kind is CACHED_FUNCTION and not _is_importable(value):
             return cached_function, (value.__wrapped__, value.cache_parameters()), vars(value)
         if kind is functools.cached_property:  # before Python 3.12, it holds a lock
             return kind, (value.func,), {"attrname": value.attrname}
@@ -137,7 +137,7 @@ def _imports_of(main: Mapping[str, Any]) -> dict[str, bytes]:
 
 
 def _is_importable(value: Any) -> bool:
-    if not (inspect.isroutine(value) or inspect.isclass(value) or type(value) is _CACHED):
+    if not (inspect.isroutine(value) or inspect.isclass(value) or type(value) is CACHED_FUNCTION):
         return False
     module = getattr(value, "__module__", None) or "__main__"
     return module != "__main__" and getattr(sys.modules.get(module), getattr(value, "__name__", ""), None) is value

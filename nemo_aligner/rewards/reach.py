@@ -27,13 +27,13 @@ _LIBRARY_FOLDERS = tuple(
 _DATA_PACKAGES = ("transformers", "tokenizers", "tiktoken", "datasets", "pandas", "numpy", "torch")
 _IGNORED_KEYS = ("__doc__", "_stop_words_id")  # the second is an address, which scikit-learn's vectorizers store
 _SCALARS = (int, float, complex, bool, type(None), type(...))
-_CACHED = type(functools.cache(len))
-_FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property, _CACHED)
+CACHED_FUNCTION = type(functools.cache(len))  # the type of a function with `lru_cache`, which has no public name
+_FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property, CACHED_FUNCTION)
 
 
 @dataclass(frozen=True)
 class Reach:
-    """What a function or class uses, directly or through the user's other code.
+    """The code and the values that a function or class uses, directly or through the user's other code.
 
     Attributes:
         fingerprint: a digest of that code and those values. It does not depend on the process, on line numbers or on
@@ -123,7 +123,7 @@ class _Walk:
             return (self.digest(key) + self.digest(each) for key, each in items)
         if kind is FunctionType:
             return self._function_parts(value)
-        if kind is _CACHED:
+        if kind is CACHED_FUNCTION:
             return [self.digest(value.__wrapped__), self.digest(getattr(value, "reward_sees", None))]
         if issubclass(kind, ModuleType):
             return self._module_parts(value)
