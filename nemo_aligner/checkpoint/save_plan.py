@@ -39,8 +39,8 @@ class Disk:
 
     Attributes:
         checkpoint: the size of the new checkpoint.
-        replaced: what deleting the checkpoints that it replaces would free.
-        archive, export: what the result needs on this disk; 0 for one that the run does not write.
+        replaced: the bytes that deleting the checkpoints that it replaces would free.
+        archive, export: the bytes that the result needs on this disk; 0 for one that the run does not write.
         old_archive: the size of an existing archive that has no later step than this save.
         is_old_archive_spare: an existing checkpoint has that archive's step or a later one.
         keeps_room: checkpoints must leave the room of the result.
@@ -73,12 +73,12 @@ class Disk:
 
     @property
     def spare(self) -> int:
-        """What deleting the old archive would free, if that may be deleted now."""
+        """The bytes that deleting the old archive would free, if that may be deleted now."""
         return self.old_archive if self.is_old_archive_spare else 0
 
     @property
     def free_after_exchange(self) -> float:
-        """What is free once the new archive and the new checkpoint have both replaced the old ones."""
+        """The bytes that are free once the new archive and the new checkpoint have both replaced the old ones."""
         return self.free + self.old_archive - self.archive + self.replaced - self.checkpoint
 
     @property

@@ -41,7 +41,7 @@ from nemo_aligner.log import log, note
 
 @dataclass(frozen=True)
 class SaveOptions:
-    """What a run's saves need to know beyond the settings of NeMo's callback.
+    """The options of a run's saves that are not among the settings of NeMo's callback.
 
     Attributes:
         keeps_room: checkpoints leave room for the archive and its export.

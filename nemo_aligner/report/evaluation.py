@@ -127,9 +127,11 @@ def typical_examples(heldout: pd.DataFrame) -> Iterator[str]:
     first, last = (rollouts.set_index("prompt").reward for rollouts in (before, after))
     changes = pd.DataFrame({"gain": last - first, "last": last}).loc[first.index.intersection(last.index)]
     ranked = changes.fillna(0).sort_values(["gain", "last"], ascending=False, kind="stable").index
-    said = ({prompt: x[1] for prompt, x in zip(of.prompt, texts_of(of), strict=True)} for of in (before, after))
-    of_first, of_last = said
-    ranked = [prompt for prompt in ranked if of_first[prompt] != of_last[prompt]] or ranked[:1]
+    old, new = (
+        {prompt: response for prompt, (_, response, *_) in zip(rollouts.prompt, texts_of(rollouts), strict=True)}
+        for rollouts in (before, after)
+    )
+    ranked = [prompt for prompt in ranked if old[prompt] != new[prompt]] or ranked[:1]
     num_shown = min(_NUM_EXAMPLES, len(ranked))
     for prompt in (ranked[(2 * number + 1) * len(ranked) // (2 * num_shown)] for number in range(num_shown)):
         rows = pd.concat([of[of.prompt == prompt] for of in (before, after)])
