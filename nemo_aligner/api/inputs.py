@@ -19,6 +19,7 @@ from typing import Any
 from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.data.files.in_memory import listed
+from nemo_aligner.data.nlp.prompt_records import is_standard_column
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import PICKLE
@@ -68,7 +69,8 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        if not (rows := [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword)]):
+        rows = [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword, is_standard_column)]
+        if not rows:
             raise ConfigError(f"{keyword} has no rows")
         return self._write_data(keyword, ".jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
 

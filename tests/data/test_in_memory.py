@@ -20,8 +20,11 @@ import pydantic
 import pytest
 import sympy
 import torch
+from packaging.version import Version
 
 from nemo_aligner.data.files.in_memory import listed
+from nemo_aligner.data.nlp.prompt_records import is_standard_column
+from nemo_aligner.log import log
 
 ROW = {"prompt": "a?", "answer": 1}
 Row = dataclasses.make_dataclass("Row", ROW)
@@ -88,6 +91,24 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
 def test_other_objects_are_rejected_with_their_place(rows, message):
     with pytest.raises(TypeError, match=message):
         listed(rows, "prompts")
+
+
+def test_an_object_that_defines_its_text_becomes_that_text():
+    assert listed([{"answer": Version("1.0rc1")}], "prompts") == [{"answer": "1.0rc1"}]
+
+
+def test_another_column_with_an_object_is_left_out_of_all_rows_with_one_warning(monkeypatch):
+    monkeypatch.setattr(log, "warning", (warnings := []).append)
+    rows = [ROW | {"image": None}, ROW | {"image": [object()]}, ROW | {"image": object()}]
+    assert listed(rows, "prompts", is_standard_column) == [ROW] * 3
+    (warning,) = warnings
+    assert "the column 'image' is left out" in warning and "prompts[1]['image'] is a object" in warning
+
+
+@pytest.mark.parametrize("column", ["prompt", "Question", "answer", "tools", "System", "choices", "response"])
+def test_a_standard_column_with_an_object_is_rejected(column):
+    with pytest.raises(TypeError, match="a data file cannot hold"):
+        listed([ROW | {column: [len]}], "prompts", is_standard_column)
 
 
 def test_the_rows_of_a_database_keep_their_names():

@@ -4,7 +4,7 @@ import dataclasses
 import enum
 import json
 from collections import UserString
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +12,7 @@ import numpy as np
 import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
+from nemo_aligner.log import log
 
 _OF_JSON = (str, int, float, bool, type(None))
 _SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
@@ -19,11 +20,13 @@ _SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
 _WRITTEN_AS_TEXT = ("datetime", "decimal", "fractions", "uuid", "pathlib", "ipaddress", "sympy")
 
 
-def listed(values: Iterable, what: str) -> list:
+def listed(values: Iterable, what: str, is_needed: Callable[[str], bool] = lambda column: True) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
+    A column with an object that JSON cannot represent is left out with a warning, unless `is_needed(column)`.
+
     Raises:
-        TypeError: naming `what`, for a single value, a dict of splits, or an object that JSON cannot represent.
+        TypeError: naming `what`, for a single value, a dict of splits, or such an object anywhere else.
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
@@ -33,14 +36,21 @@ def listed(values: Iterable, what: str) -> list:
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
     if (rows := _rows_of_table(values, what)) is None:
         rows = plain(values, what) if isinstance(values, Set) else values
-    return [_row(row, f"{what}[{index}]") for index, row in enumerate(rows)]
+    left_out = dict[str, TypeError]()
+    converted = [_row(row, f"{what}[{index}]", is_needed, left_out) for index, row in enumerate(rows)]
+    for column, error in left_out.items():
+        log.warning(f"the column {column!r} is left out, so rewards and outputs do not get it: {error}")
+        for row in converted:
+            if isinstance(row, dict):
+                row.pop(column, None)
+    return converted
 
 
 def plain(value: Any, where: str) -> Any:
     """Return a value as JSON has it: a container as a list or a dict, an enum as its value, a date as its text.
 
     Raises:
-        TypeError: naming `where`, for any other object.
+        TypeError: naming `where`, for any other object whose class does not define its text with `__str__`.
     """
     if type(value) in _OF_JSON:
         return value
@@ -67,14 +77,16 @@ def plain(value: Any, where: str) -> Any:
     if isinstance(value, Collection) and not isinstance(value, type):
         items = [plain(item, where) for item in value]
         return sorted(items, key=_order) if isinstance(value, set | frozenset) else items
+    if type(value).__str__ is not object.__str__ and not isinstance(value, Iterable):  # such as a URL or an ID
+        return str(value)
     raise TypeError(
         f"{where} is a {type(value).__name__}, which a data file cannot hold; convert it to a text, a number, a list "
         "or a dict, or leave out that column"
     )
 
 
-def _row(row: Any, where: str) -> Any:
-    """Return a row as a dict if it has named columns. At its top level, a NaN is a missing value, as in pandas."""
+def _row(row: Any, where: str, is_needed: Callable[[str], bool], left_out: dict[str, TypeError]) -> Any:
+    """Return a row as a dict if it has named columns, and add each column that is left out to `left_out`."""
     if type(row) is not dict and _rows_of_table(row, where) is not None:
         raise TypeError(f"{where} is a table, not a row; join the tables into one")
     if hasattr(row, "_asdict"):  # a named tuple
@@ -83,10 +95,19 @@ def _row(row: Any, where: str) -> Any:
     columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
     if columns is None:
         return _cell(row, where)
-    return {str(name): _cell(value, f"{where}[{name!r}]") for name, value in columns.items()}
+    cells = {}
+    for name, value in columns.items():
+        try:
+            cells[str(name)] = _cell(value, f"{where}[{name!r}]")
+        except TypeError as error:
+            if is_needed(str(name)):
+                raise
+            left_out.setdefault(str(name), error)
+    return cells
 
 
 def _cell(value: Any, where: str) -> Any:
+    """Return a cell as JSON has it. A NaN is a missing value here, as in pandas."""
     if type(value) in _OF_JSON:
         return value if value == value else None
     return None if _is_scalar(value) and pd.isna(value) is True else plain(value, where)

@@ -263,6 +263,11 @@ def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:
     }
 
 
+def is_standard_column(name: str) -> bool:
+    """Return whether the library reads a column of this name without being told to."""
+    return name in columns_to_check([name], AS_IT_IS) or name.lower() in (*_SYSTEM, *RESPONSE_KEYS, "environment")
+
+
 def with_prompt(record: dict, form: RecordForm = AS_IT_IS) -> dict:
     """The record with the prompt as a string under `text`, or as a chat under `messages`, in one of these alone.
 
