@@ -19,6 +19,8 @@ from typing import Any
 
 import cloudpickle
 
+from nemo_aligner.rewards.pip_records import PACKAGE_FOLDERS, recorded_files
+
 _LIBRARY_FOLDERS = tuple(
     os.path.join(folder, "")
     for folder in (sysconfig.get_path("stdlib"), site.getusersitepackages(), Path(__file__).parents[1])
@@ -64,16 +66,9 @@ def is_users_file(file: str | None) -> bool:
     if not isinstance(file, str) or not file.endswith(".py") or file.startswith(_LIBRARY_FOLDERS):
         return False
     path = Path(file)
-    if {"site-packages", "dist-packages"}.intersection(path.parts) or not path.is_file():
+    if PACKAGE_FOLDERS.intersection(path.parts) or not path.is_file():
         return False
-    return not any(str(path.relative_to(folder)) in _installed_in(folder) for folder in path.parents)
-
-
-@functools.cache
-def _installed_in(folder: Path) -> set[str]:
-    """Return the files that `pip install --target` has written to a folder, relative to it."""
-    records = folder.glob("*.dist-info/RECORD")
-    return {line.partition(",")[0] for record in records for line in record.read_text(errors="replace").splitlines()}
+    return not any(path.relative_to(folder) in recorded_files(folder) for folder in path.parents)
 
 
 class _Walk:

@@ -2,7 +2,6 @@
 
 import base64
 import contextlib
-import csv
 import functools
 import hashlib
 import os
@@ -12,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-_PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
+from nemo_aligner.rewards.pip_records import PACKAGE_FOLDERS, recorded_files
 
 
 class Packages(NamedTuple):
@@ -39,7 +38,7 @@ def installed_packages() -> Iterator[Packages]:
     packages = Packages([], [], [])
     with contextlib.ExitStack() as stack:
         for entry in dict.fromkeys(map(os.path.abspath, sys.path)):
-            if _PACKAGE_FOLDERS.intersection(Path(entry).parts):
+            if PACKAGE_FOLDERS.intersection(Path(entry).parts):
                 packages.folders.append(entry)
             elif installed := _installed_paths(Path(entry)):
                 links = stack.enter_context(tempfile.TemporaryDirectory(prefix="sandbox-"))
@@ -59,10 +58,7 @@ def _installed_paths(folder: Path) -> set[Path]:
     A subfolder counts as a whole only if it holds no other file, because a user's folder can have the name of a
     package, such as `tests`. In such a shared folder, a file counts only if it has its recorded checksum.
     """
-    checksums: dict[Path, str] = {}
-    for record in folder.glob("*.dist-info/RECORD"):
-        with open(record, encoding="utf-8", errors="replace", newline="") as lines:
-            checksums |= {Path(row[0]): "".join(row[1:2]) for row in csv.reader(lines) if row}
+    checksums = recorded_files(folder)
     files = {file for file in checksums if not (file.is_absolute() or {"..", "__pycache__"}.intersection(file.parts))}
     packages = {file.parent for file in files if file.name in ("__init__.py", "RECORD")} - {Path()}
     present = {file for top in {each.parts[0] for each in packages} for file in _files_in(folder, top)}
