@@ -2,6 +2,8 @@
 
 import re
 
+from nemo_aligner.word_boundaries import UNSPACED
+
 _NAMES = {
     "kilo": "k", "centi": "c", "milli": "m", "meter": "m", "metre": "m", "gram": "g", "liter": "l", "litre": "l",
     "second": "s", "sec": "s", "minute": "min", "hour": "h", "hr": "h", "inches": "in", "inch": "in", "feet": "ft",
@@ -29,13 +31,16 @@ _IN_TEXT = re.compile(
     rf"((?:.*=)?(?:[^A-Za-z]|\\[a-z]+\b)*?(?:[\d}}]|\\pi))(?:{_SPACE}+|(?=[ckm]m|kg|ft|lb))([^\W\d][^\d\\^]*{_POWER})"
 )
 _IN_PARENTHESES = re.compile(r"(?<=\d )\(([A-Za-z /]{2,})\)$")  # 9 (apples)
+_UNSPACED = re.compile(rf"(-?\d[\d.,/]*) ?(?![十百千万亿億兆]$)([{UNSPACED}]+)")  # 1200円, but no magnitude
 
 
 def split_unit(answer: str) -> tuple[str, str | None]:
     """Split an answer into its value and its unit's symbol, which is None if it has no known unit.
 
-    A counted noun such as "apples" is dropped and has no symbol.
+    A counted noun such as "apples" is dropped and has no symbol. A word in a script without spaces is its own symbol.
     """
+    if found := _UNSPACED.fullmatch(answer):
+        return found[1], found[2]
     if found := _IN_LATEX.fullmatch(answer):
         return found[1], unit_symbol(found[2])
     found = _IN_TEXT.fullmatch(_IN_PARENTHESES.sub(r"\1", answer))

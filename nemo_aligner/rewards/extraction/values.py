@@ -10,7 +10,7 @@ from nemo_aligner.rewards.extraction.literals import is_literal
 from nemo_aligner.rewards.extraction.number_words import spelled_numbers
 from nemo_aligner.rewards.extraction.prose import AND, HEDGE, answering_clause
 from nemo_aligner.rewards.extraction.units import unit_symbol
-from nemo_aligner.word_boundaries import is_unspaced
+from nemo_aligner.word_boundaries import HIRAGANA, is_unspaced
 
 # As in Markdown: what is no formula is dollars.
 _LATEX = re.compile(
@@ -217,11 +217,8 @@ def formulas(text: str, unit: str | None = None) -> list[str]:
         bare = word.rstrip(".,;:!?")
         is_part = _is_part(bare)
         if parts and (not is_part or (bare[0].isdigit() and parts[-1][-1].isdigit())):
-            has_unit = bare != "in" and parts[-1][-1].isdigit() and unit_symbol(bare)
-            if has_unit and unit and _begins_with_unit(words[place : place + _MAX_UNIT_WORDS], unit):
-                parts.append(unit)
-            elif has_unit:
-                parts.append(bare)
+            if parts[-1][-1].isdigit() and (own := _leading_unit(words[place : place + _MAX_UNIT_WORDS], unit)):
+                parts.append(own)
             found.append(" ".join(parts))
             parts = []
         if is_part:
@@ -235,8 +232,17 @@ def formulas(text: str, unit: str | None = None) -> list[str]:
     return list(dict.fromkeys(formula.rstrip(" =").replace("~", " ") for formula in found if _VALUE.search(formula)))
 
 
-def _begins_with_unit(words: list[str], unit: str) -> bool:
-    return any(unit_symbol(" ".join(words[: count + 1]).rstrip(",;:!?")) == unit for count in range(len(words)))
+def _leading_unit(words: list[str], expected: str | None) -> str | None:
+    """Return the unit with which the words after a number begin, if any; `expected` is the reference answer's unit."""
+    first = words[0].rstrip(".,;:!?") if words else ""
+    if expected and is_unspaced(expected) and is_unspaced(first):
+        if first.startswith(expected):
+            return expected
+        return None if re.match(f"[{HIRAGANA}]", first) else first  # hiragana write particles
+    if first == "in" or not unit_symbol(first):
+        return None
+    symbols = (unit_symbol(" ".join(words[: count + 1]).rstrip(",;:!?")) for count in range(len(words)))
+    return expected if expected and expected in symbols else first
 
 
 def _num_open(parts: list[str]) -> int:

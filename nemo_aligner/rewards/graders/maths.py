@@ -8,6 +8,7 @@ from typing import Any
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
+from nemo_aligner.rewards.extraction.cjk_numbers import has_myriads, with_digits, with_signs
 from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
 from nemo_aligner.rewards.extraction.fences import code_blocks
 from nemo_aligner.rewards.extraction.literals import ends_in_word, is_literal, join_literals
@@ -62,8 +63,17 @@ class MathAnswer(Grader):
 
 
 def judge_math(reply: Reply, answer, error) -> float:
-    reply = unwrapped(reply, " ".join(right_solutions(answer)))
-    right, question = [_AND.sub(", ", each) for each in right_solutions(answer)], reply.question
+    references = right_solutions(answer)
+    reply = unwrapped(reply, " ".join(references))
+    texts = tuple(map(with_signs, (reply.said, reply.question, *references)))
+    readings = {tuple(map(with_digits, texts))}
+    if has_myriads(reply.question) or not has_myriads(reply.said):  # 3万 is also 3, if the question counts in 万
+        readings.add(texts)
+    return max(_judge(reply._replace(said=said, question=asked), right, error) for said, asked, *right in readings)
+
+
+def _judge(reply: Reply, references: list[str], error: object) -> float:
+    right, question = [_AND.sub(", ", each) for each in references], reply.question
     if all(map(is_words, right)):
         return float(_is_correct(reply, right, PhraseMatcher(right, _as_words, question)))
     right = right if len(right) == 1 or is_right(right[1], right[0], "") else [", ".join(right)]

@@ -98,8 +98,8 @@ class ExactMatch(LabelAwareGrader):
         references = right_answers(record.get("answer"))
         if not self.strict and all(map(_OTHER_SCRIPT.search, references)):
             note_once(
-                "reward     in this script, exact_match misses most hedges and denials; ask for a marked answer, such "
-                "as <answer>...</answer>, or pass --kwargs '{strict: true}'"
+                "reward     in this language, exact_match misses most hedges and denials; ask for a marked answer, "
+                "such as <answer>...</answer>, or pass --kwargs '{strict: true}'"
             )
         if self.normalize and all(map(_OPERATOR.search, references)):
             warn_once(
