@@ -257,3 +257,10 @@ def test_columns_are_typed_as_they_are_called(plus, typed, name):
 def test_a_list_goes_into_a_template_as_json():
     record = with_prompt({"nums": [31, 4.5], "words": ["é"]}, RecordForm((("messages", "Use {nums} and {words}."),)))
     assert record["messages"][0]["content"] == 'Use [31, 4.5] and ["é"].'
+
+
+@pytest.mark.parametrize(("texts", "num_warnings"), [(["12", "30"], 1), (["1230", ""], 0)])
+def test_several_text_parts_are_joined_with_a_warning(texts, num_warnings, log_lines):
+    message = {"role": "user", "content": [{"type": "text", "text": text} for text in texts]}
+    assert with_prompt({"messages": [message]})["messages"] == [{"role": "user", "content": "1230"}]
+    assert sum("several text parts" in line for line in log_lines) == num_warnings

@@ -9,7 +9,7 @@ from typing import Any
 from nemo_aligner.chat.messages import REASONING_PARTS, TEXT_PARTS, ThinkTags
 from nemo_aligner.chat.python_text import python_literal
 from nemo_aligner.chat.reasoning import reasoning_of
-from nemo_aligner.log import log
+from nemo_aligner.log import log, warn_once
 
 _ROLES = {
     "user": ("user", "human", "prompter", "person", "customer", "question", "instruction", "input", "usr", "q"),
@@ -215,7 +215,13 @@ def _joined(parts: list[dict]) -> str:
     others = {part.get("type") for part in parts} - {*TEXT_PARTS, *REASONING_PARTS, "tool_call"}
     if others:
         raise ValueError(f'a chat message has parts of type {sorted(map(str, others))}; only "text" can be used')
-    return "".join(_text_of(part) for part in parts if part.get("type") in TEXT_PARTS)
+    texts = [text for part in parts if part.get("type") in TEXT_PARTS and (text := _text_of(part))]
+    if len(texts) > 1:
+        warn_once(
+            "some chat messages have several text parts, which are joined without a separator, whereas servers and "
+            "chat templates may put a line break between them; give each message one text, as your clients will send it"
+        )
+    return "".join(texts)
 
 
 def _call(call):
