@@ -91,6 +91,8 @@ def test_the_card_sends_tools_as_training_did(tmp_path, family):
     function = {"name": "YOUR_FUNCTION", "description": "WHAT IT DOES", "parameters": parameters}
     expected = template_of(tokenizer).render([user("YOUR MESSAGE")], [{"type": "function", "function": function}])
     assert variables["prompt"] == expected and ("ignores `tools`" in text) == (family == "SmolLM2")
+    plain, with_tools = re.findall(r"print\(model\(.*?(max_new_tokens.*)", text)
+    assert with_tools == plain and "do_sample" in plain
 
 
 def test_a_model_without_thinking_gets_the_flag_for_vllm(tmp_path):

@@ -23,7 +23,6 @@ from nemo_aligner.log import note
 from nemo_aligner.models.restore import WAS_FINE_TUNED
 from nemo_aligner.settings import value_at
 
-_SCORING = '"YOUR TEXT", function_to_apply="none"'  # the arguments with which the card calls a reward model
 _TOOL = {
     "type": "function",
     "function": {
@@ -81,7 +80,8 @@ def write_card(
         modelfile=any(is_our_modelfile(folder / name) for name in (MODELFILE, SPARE_MODELFILE)),
         tools=_tools(tokenizer, facts.get("needs") or ()),
         task=task,
-        arguments=_SCORING if is_reward_model else _generation_arguments(facts, adds_prompt, is_chat_model),
+        prompt='"YOUR TEXT"' if is_reward_model else _example_prompt(facts, adds_prompt, is_chat_model),
+        keywords='function_to_apply="none"' if is_reward_model else _sampling_arguments(facts),
         stop_strings_key=has_stop_strings and STRINGS_OF_RUN,
     )
     if name := next((name for name in (CARD, SPARE_CARD) if not (folder / name).exists()), None):
@@ -121,10 +121,14 @@ def _tools(tokenizer: Any, needs: Collection[str]) -> dict[str, Any] | None:
     return {"arguments": json.dumps(arguments, indent=4), "are_text": are_text, "are_standard": "tools" in arguments}
 
 
-def _generation_arguments(facts: Mapping[str, Any], adds_prompt: bool, is_chat_model: bool) -> str:
-    """Return the arguments with which the model card's example calls a text generation pipeline, as Python code."""
+def _example_prompt(facts: Mapping[str, Any], adds_prompt: bool, is_chat_model: bool) -> str:
+    """Return the prompt that the model card's example gives to a text generation pipeline, as Python code."""
     needs = facts.get("needs") or ()
     is_chat = is_chat_model and RAW_TEXT not in needs
-    given = json.dumps(_placeholders(() if adds_prompt else needs) if is_chat else "YOUR TEXT")
+    return json.dumps(_placeholders(() if adds_prompt else needs) if is_chat else "YOUR TEXT")
+
+
+def _sampling_arguments(facts: Mapping[str, Any]) -> str:
+    """Return the keyword arguments with which a text generation pipeline samples as validation did, as Python code."""
     sampling = {"max_new_tokens": 256, "return_full_text": False, **(facts.get("sampling") or {"do_sample": False})}
-    return ", ".join([given, *(f"{key}={value!r}" for key, value in sampling.items())])
+    return ", ".join(f"{key}={value!r}" for key, value in sampling.items())
