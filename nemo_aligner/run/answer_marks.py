@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from nemo_aligner.data.nlp.prompt_forms import AnswerMarks, split_at_marks
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.run.label_search import read_records
 
@@ -28,6 +29,7 @@ def find_answer_marks(models: Mapping[str, ModelOptions], paths: Sequence[str], 
     from nemo_aligner.loading.pretrained_config import tokenizer_path
     from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
+    show_only_notes()
     for model, options in models.items():
         path = tokenizer_path(model, options)
         try:

@@ -79,9 +79,9 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
-        ([ROW, object()], r"prompts\[1\] is a object"),
-        ([{"check": len}], r"prompts\[0\]\['check'\] is a builtin_function"),
-        ([{"answer": iter([1])}], "is a list_iterator"),
+        ([ROW, object()], r"prompts\[1\] has the type object"),
+        ([{"check": len}], r"prompts\[0\]\['check'\] has the type builtin_function"),
+        ([{"answer": iter([1])}], "has the type list_iterator"),
         ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
         (pa.Table.from_pylist([ROW]).to_reader(), "is a table, not a row"),
         (Frame(), "convert it to a pandas"),
@@ -102,7 +102,7 @@ def test_another_column_with_an_object_is_left_out_of_all_rows_with_one_warning(
     rows = [ROW | {"image": None}, ROW | {"image": [object()]}, ROW | {"image": object()}]
     assert listed(rows, "prompts", is_standard_column) == [ROW] * 3
     (warning,) = warnings
-    assert "the column 'image' is left out" in warning and "prompts[1]['image'] is a object" in warning
+    assert "the column 'image' is left out" in warning and "prompts[1]['image'] has the type object" in warning
 
 
 @pytest.mark.parametrize("column", ["prompt", "Question", "answer", "tools", "System", "choices", "response"])

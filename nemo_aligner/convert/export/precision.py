@@ -52,7 +52,7 @@ def mention_precision(
     if is_float32_export:
         in_bf16 = f"{export if export.name not in ('', '..') else export.resolve()}-bf16"
         command = advised_command("convert", export, in_bf16, precision="bf16")
-        note(f"precision  float32; loading it in bf16 would lose small updates, so convert it first: {command}")
+        note(f"precision  float32; loading it in bf16 loses small updates, so convert it if you need bf16: {command}")
     elif rounding == "nearest":
         log.warning(
             "the export is rounded to nearest, which loses small updates; `megatron-rs convert` keeps them with "

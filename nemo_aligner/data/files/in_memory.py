@@ -39,7 +39,7 @@ def listed(values: Iterable, what: str, is_needed: Callable[[str], bool] = lambd
     left_out = dict[str, TypeError]()
     converted = [_row(row, f"{what}[{index}]", is_needed, left_out) for index, row in enumerate(rows)]
     for column, error in left_out.items():
-        log.warning(f"the column {column!r} is left out, so rewards and outputs do not get it: {error}")
+        log.warning(f"the column {column!r} is left out of the rows: {error}")
         for row in converted:
             if isinstance(row, dict):
                 row.pop(column, None)
@@ -80,8 +80,8 @@ def plain(value: Any, where: str) -> Any:
     if type(value).__str__ is not object.__str__ and not isinstance(value, Iterable):  # such as a URL or an ID
         return str(value)
     raise TypeError(
-        f"{where} is a {type(value).__name__}, which a data file cannot hold; convert it to a text, a number, a list "
-        "or a dict, or leave out that column"
+        f"{where} has the type {type(value).__name__}, which a data file cannot hold; to use it, convert it to a text, "
+        "a number, a list or a dict"
     )
 
 

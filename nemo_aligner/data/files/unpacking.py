@@ -95,7 +95,8 @@ def _recoded(data: bytes, marked: str | None, encoding: str | None) -> bytes:
             f"{assigned('model.data.encoding', encoding)} is not known to Python; use one {_ENCODINGS}"
         ) from None
     except UnicodeError as error:
-        raise ValueError(f"not in {marked or encoding} ({error}); save the file as UTF-8") from None
+        other = "" if marked else f", or give another encoding, {_ENCODINGS}"
+        raise ValueError(f"not in {marked or encoding} ({error}); save the file as UTF-8{other}") from None
 
 
 def decoded(content: Content) -> str:
