@@ -8,12 +8,12 @@ from nemo_aligner.rewards.functions.scorer import score, start_reward_function
 
 _KNOWN_ERRORS = Path(__file__).parents[1] / "rewards/graders/known_errors.jsonl"
 _ROWS = map(json.loads, _KNOWN_ERRORS.read_bytes().splitlines())
-_ERRORS = {(row["question"], row["answer"], row["response"]) for row in _ROWS}
+_ERRORS = {(row["question"], row["answer"], row["response"], row.get("grader")) for row in _ROWS}
 
 
-def is_known_error(question: str, record: dict, response: str) -> bool:
+def is_known_error(question: str, record: dict, response: str, grader: str | None = None) -> bool:
     """Whether the rule for unmarked answers is known to contradict the label. Tests also fail if it no longer does."""
-    return (question, str(record.get("answer")), response) in _ERRORS
+    return any((question, str(record.get("answer")), response, each) in _ERRORS for each in (None, grader))
 
 
 @functools.cache

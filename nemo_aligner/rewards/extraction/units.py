@@ -31,7 +31,7 @@ _IN_TEXT = re.compile(
     rf"((?:.*=)?(?:[^A-Za-z]|\\[a-z]+\b)*?(?:[\d}}]|\\pi))(?:{_SPACE}+|(?=[ckm]m|kg|ft|lb))([^\W\d][^\d\\^]*{_POWER})"
 )
 _IN_PARENTHESES = re.compile(r"(?<=\d )\(([A-Za-z /]{2,})\)$")  # 9 (apples)
-_UNSPACED = re.compile(rf"(-?\d[\d.,/]*) ?(?![十百千万亿億兆]$)([{UNSPACED}]+)")  # 1200円, but no magnitude
+_UNSPACED = re.compile(rf"(-?\d[\d.,/]*) ?(?![十百千万亿億兆割成折]$)([{UNSPACED}]+)")  # 1200円; no magnitude or tenths
 
 
 def split_unit(answer: str) -> tuple[str, str | None]:

@@ -7,8 +7,8 @@ from typing import Any
 
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.rewards.extraction import cjk_numbers
 from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
-from nemo_aligner.rewards.extraction.cjk_numbers import has_myriads, with_digits, with_signs
 from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
 from nemo_aligner.rewards.extraction.fences import code_blocks
 from nemo_aligner.rewards.extraction.literals import ends_in_word, is_literal, join_literals
@@ -20,6 +20,7 @@ from nemo_aligner.rewards.extraction.values import ValueMatcher, has_words, is_w
 from nemo_aligner.rewards.extraction.wrappers import unwrapped
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
+from nemo_aligner.word_boundaries import is_unspaced
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
 _KINDS = (
@@ -65,10 +66,11 @@ class MathAnswer(Grader):
 def judge_math(reply: Reply, answer, error) -> float:
     references = right_solutions(answer)
     reply = unwrapped(reply, " ".join(references))
-    texts = tuple(map(with_signs, (reply.said, reply.question, *references)))
-    readings = {tuple(map(with_digits, texts))}
-    if has_myriads(reply.question) or not has_myriads(reply.said):  # 3万 is also 3, if the question counts in 万
-        readings.add(texts)
+    has_units = is_unspaced("".join(references)) or cjk_numbers.has_myriads(reply.said)
+    said = cjk_numbers.without_denied(cjk_numbers.with_attached_units(reply.said) if has_units else reply.said)
+    texts = [cjk_numbers.with_signs(text) for text in (said, reply.question, *references)]
+    # 3万 is 30000, and also 3 if the task counts in 万.
+    readings = {tuple(cjk_numbers.with_digits(text, task) for text in texts) for task in (None, "".join(texts[1:]))}
     return max(_judge(reply._replace(said=said, question=asked), right, error) for said, asked, *right in readings)
 
 

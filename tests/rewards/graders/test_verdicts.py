@@ -2,7 +2,7 @@
 
 All verdicts are model-labelled. A model also wrote the responses, apart from those whose `kind` names the model that
 was sampled. `wrong_in` lists those of 0.11.0, 0.12.0 and 0.13.0 that got a row wrong; the others got it right.
-`known_errors.jsonl` has the rows that are wrong today.
+`known_errors.jsonl` has the rows that are wrong today, with all graders unless a row names its `grader`.
 """
 
 import json
@@ -28,7 +28,7 @@ def prompt_of(record: dict) -> str:
 
 
 def is_known(row: dict) -> bool:
-    return is_known_error(prompt_of(row["record"]), row["record"], row["response"])
+    return is_known_error(prompt_of(row["record"]), row["record"], row["response"], row["grader"])
 
 
 @pytest.mark.parametrize("grader", slow_except(MODULES, *MODULES.keys() - {"PassesTests", "MathAnswer"}))
