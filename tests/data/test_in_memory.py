@@ -31,6 +31,29 @@ Row = dataclasses.make_dataclass("Row", ROW)
 Color = enum.Enum("Color", {"RED": "red"})
 
 
+class Mood(enum.Enum):
+    HAPPY = enum.auto()
+
+    def __str__(self):
+        return self.name.lower()
+
+
+@dataclasses.dataclass
+class Ratio:
+    above: int
+    below: int
+
+    def __str__(self):
+        return f"{self.above}/{self.below}"
+
+
+class Document:
+    def __repr__(self):
+        return "<Document>"
+
+    __str__ = __repr__
+
+
 class Frame:
     """A table that iterates over its columns, as those of polars and Dask do."""
 
@@ -84,6 +107,8 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
         ([{"answer": iter([1])}], "has the type list_iterator"),
         ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
         (pa.Table.from_pylist([ROW]).to_reader(), "is a table, not a row"),
+        ([{"answer": Document()}], "has the type Document"),
+        ([{"answer": {"bytes": b"\x89PNG"}}], r"\['bytes'\] has bytes that are not UTF-8"),
         (Frame(), "convert it to a pandas"),
         (Row(**ROW), "must be a list"),
     ],
@@ -93,8 +118,19 @@ def test_other_objects_are_rejected_with_their_place(rows, message):
         listed(rows, "prompts")
 
 
-def test_an_object_that_defines_its_text_becomes_that_text():
-    assert listed([{"answer": Version("1.0rc1")}], "prompts") == [{"answer": "1.0rc1"}]
+@pytest.mark.parametrize(
+    ("value", "text"), [(Version("1.0rc1"), "1.0rc1"), (Mood.HAPPY, "happy"), (Ratio(3, 4), "3/4")]
+)
+def test_an_object_that_defines_its_text_becomes_that_text(value, text):
+    assert listed([{"answer": value}], "prompts") == [{"answer": text}]
+
+
+def test_a_generated_text_does_not_replace_the_fields():
+    values = [
+        attrs.make_class("Row", [*ROW], str=True)(**ROW),
+        pydantic.create_model("Row", prompt=str, answer=int)(**ROW),
+    ]
+    assert listed([{"answer": values}], "prompts") == [{"answer": [ROW, ROW]}]
 
 
 def test_another_column_with_an_object_is_left_out_of_all_rows_with_one_warning(monkeypatch):

@@ -18,6 +18,7 @@ _OF_JSON = (str, int, float, bool, type(None))
 _SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
 # The packages whose objects are single values with a standard text, such as dates, decimals and formulas
 _WRITTEN_AS_TEXT = ("datetime", "decimal", "fractions", "uuid", "pathlib", "ipaddress", "sympy")
+_GENERIC_TEXT = ("enum", "attr", "pydantic")  # the packages whose `__str__` lists names or fields
 
 
 def listed(values: Iterable, what: str, is_needed: Callable[[str], bool] = lambda column: True) -> list:
@@ -58,6 +59,8 @@ def plain(value: Any, where: str) -> Any:
         return value.data
     if getattr(type(value), "__pydantic_root_model__", False):
         return plain(value.root, where)
+    if _defines_text(value) and (isinstance(value, enum.Enum) or _fields(value) is not None):
+        return str(value)
     if isinstance(value, enum.Enum):
         return plain(value.value, where)
     if value is pd.NA or value is pd.NaT:
@@ -65,7 +68,10 @@ def plain(value: Any, where: str) -> Any:
     if (fields := value if isinstance(value, Mapping) else _fields(value)) is not None:
         return {_key(key, where): plain(item, f"{where}[{key!r}]") for key, item in fields.items()}
     if _is_scalar(value):
-        return as_in_json(value)
+        try:
+            return as_in_json(value)
+        except UnicodeDecodeError:
+            raise TypeError(f"{where} has bytes that are not UTF-8; to use them, convert them to a text") from None
     if (rows := _rows_of_table(value, where)) is not None:
         return plain(rows, where)
     if isinstance(value, np.ndarray) and value.dtype.kind in "mMV":  # `tolist` would lose dates and the fields' names
@@ -77,7 +83,7 @@ def plain(value: Any, where: str) -> Any:
     if isinstance(value, Collection) and not isinstance(value, type):
         items = [plain(item, where) for item in value]
         return sorted(items, key=_order) if isinstance(value, set | frozenset) else items
-    if type(value).__str__ is not object.__str__ and not isinstance(value, Iterable):  # such as a URL or an ID
+    if _defines_text(value) and not isinstance(value, Iterable):  # such as a URL or an ID
         return str(value)
     raise TypeError(
         f"{where} has the type {type(value).__name__}, which a data file cannot hold; to use it, convert it to a text, "
@@ -148,6 +154,14 @@ def _rows_of_table(table: Any, where: str) -> Iterable | None:
         if hasattr(table, method):
             return getattr(table, method)()
     raise TypeError(f"{where} is a {type(table).__name__}; convert it to a pandas, polars or Arrow table")
+
+
+def _defines_text(value: object) -> bool:
+    """Return whether an object's class has a `__str__` of its own, and not one that describes it for debugging."""
+    method = type(value).__str__
+    is_generic = getattr(method, "__globals__", {}).get("__name__", "").partition(".")[0] in _GENERIC_TEXT
+    is_own = method is not object.__str__ and getattr(method, "__name__", "") != "__repr__" and not is_generic
+    return is_own and not isinstance(value, _SCALARS)
 
 
 def _is_scalar(value: object) -> bool:
