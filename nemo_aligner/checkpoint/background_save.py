@@ -280,7 +280,8 @@ def settle(partial: Path) -> None:
             path.rename(partial / f"{_OBSOLETE}-{path.name}")
     for path, place in zip(complete, places, strict=True):
         path.rename(place)
-    _sync_folder(partial.parent)
+    if (partial / _OBSOLETE).exists():  # otherwise nothing was renamed, and on a full disk even a sync can fail
+        _sync_folder(partial.parent)
     shutil.rmtree(partial, ignore_errors=True)  # files still held by a network file system go next time
 
 

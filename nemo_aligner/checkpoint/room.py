@@ -41,6 +41,15 @@ def archive_bytes(weight_bytes: int, bundled: int, folder: Path) -> int:
     return weight_bytes + weight_bytes // 64 + 2 * bundled + logs
 
 
+def checkpoint_size(existing: Path, num_folders: int) -> int:
+    """Return the bytes of a checkpoint like the `existing` one, if it is saved in `num_folders`, such as best and last.
+
+    The folders share their tensors, but each can have its own metadata.
+    """
+    metadata = [file for file in existing.iterdir() if file.is_file() and file.suffix != ".distcp"]
+    return sum(file.stat().st_size for file in [*existing.rglob("*"), *metadata * (num_folders - 1)])
+
+
 def stored_bytes(sharded_state: Any) -> int:
     """Return the bytes of the tensors that saving a sharded state dict writes. Collective over all ranks."""
     tensors = (part for part in nested_values(sharded_state) if isinstance(part, ShardedTensor | ShardedTensorFactory))

@@ -30,7 +30,7 @@ from nemo_aligner.checkpoint.full_disk import FinalWrite
 from nemo_aligner.checkpoint.in_flight import CONTINUES, COUNTERS, Checkpoints, checkpoints_of, failing_on_all_ranks
 from nemo_aligner.checkpoint.ranking import Ranking
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint
-from nemo_aligner.checkpoint.room import archive_bytes, bundled_bytes, stored_bytes
+from nemo_aligner.checkpoint.room import archive_bytes, bundled_bytes, checkpoint_size, stored_bytes
 from nemo_aligner.checkpoint.save_plan import Action, Disk, plan_save
 from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
@@ -206,7 +206,7 @@ class RunCheckpoints(Checkpoints):
 
         def measure() -> Disk:
             existing = filter(is_complete, archive.parent.glob("[!.]*") if self._save.ranking.folders else ())
-            sizes = [sum(file.stat().st_size for file in path.rglob("*")) for path in existing]
+            sizes = [checkpoint_size(path, len(self._save.ranking.folders)) for path in existing]
             is_outdated = needed and archive.is_file() and steps_in_archive(archive) <= self._save.step
             is_outdated = is_outdated and self.keeps_last  # or the new checkpoint may not make the archive spare
             return Disk(

@@ -30,7 +30,7 @@ def run_with(tiny_nemo, tmp_path_factory):
 @pytest.mark.parametrize(
     ("overrides", "seeds"),
     [
-        ([], range(13, 22, 4)),
+        ([], [13, 17, 21, 77]),  # with 77, the last checkpoint overflows the disk by its metadata
         pytest.param([], range(32), marks=pytest.mark.slow),
         pytest.param(LORA, range(0, 32, 3), marks=pytest.mark.slow),
         pytest.param([], range(32, 160), marks=pytest.mark.exhaustive),

@@ -6,6 +6,7 @@ import os
 import random
 import re
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -140,7 +141,7 @@ class Scenario:
         self.warnings.clear()
 
 
-def check_disks(run, folder: Path, seeds: range) -> None:
+def check_disks(run, folder: Path, seeds: Iterable[int]) -> None:
     """Check a scenario for each seed, on disks from the size of the archive to more than a run needs."""
     checkpoint, best, archive = sizes = Scenario(run, folder, 0).sizes()
     for seed in seeds:
