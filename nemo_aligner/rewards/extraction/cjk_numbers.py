@@ -11,13 +11,13 @@ _DIGITS = r"\d{1,20}(?:[,\uff0c]\d{3}(?!\d)){0,6}(?:[.\uff0e]\d{1,20})?"
 _MAGNITUDE = f"(?:百(?!分)|千(?![米克瓦卡焦帕伏赫])|[{''.join(_LARGE)}])"  # not "percent", nor the prefix "kilo"
 _GROUP = f"{_DIGITS} ?{_MAGNITUDE}{{1,2}}"
 _NUMBER = re.compile(rf"(?<![\d.]){_GROUP}(?: ?{_GROUP})*(?: ?{_DIGITS})?")
-# After a number, this word subtracts. Before a number of games, it means "lost".
-_SIGN = re.compile(r"(?<!\d)(?<!\d )(正|プラス)?(?:[负負]|マイナス) ?(?=\d)(?!\d+ ?[场場局盘])")
+# After a number, this word subtracts. It also ends verbs for "carry", and before games it means "lost".
+_SIGN = re.compile(r"(?<![\d担背肩抱])(?<!\d )(正|プラス)?(?:[负負]|マイナス) ?(?=\d)(?!\d+ ?[场場局盘])")
 _UNIT = f"(?!或)[{HAN}{KATAKANA}]{{1,6}}"  # not "or"
 _WRAPPED_UNIT = re.compile(
-    rf"(?<=[\d}}])(?:\\[,; ]| )?(?:[(\uff08]({_UNIT})[)\uff09]|\\(?:text|mathrm)\{{ ?({_UNIT})\}})"
+    rf"(?<=[\d}}])(?:\\[,; ]| )?(?:[(\uff08] ?({_UNIT}) ?[)\uff09]|\\(?:text|mathrm)\{{ ?({_UNIT})\}})"
 )
-_DETACHED_UNIT = re.compile(rf"((?:\\boxed\{{|\*\*)-?{_DIGITS})(\}}\$?|\*\*) ?({_UNIT})")
+_DETACHED_UNIT = re.compile(rf"((?:\\boxed\{{|\*\*)-?{_DIGITS})(\}}(?: ?(?:\${{1,2}}|\\[)\]]))?|\*\*) ?({_UNIT})")
 _DENIED = re.compile(rf"{DENIAL_BEFORE} ?{_DIGITS}|(?<![\d.]){_DIGITS} ?(?:{_UNIT})?(?={DENIAL_AFTER})")
 
 

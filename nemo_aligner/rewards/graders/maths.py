@@ -64,7 +64,7 @@ class MathAnswer(Grader):
 
 
 def judge_math(reply: Reply, answer, error) -> float:
-    references = right_solutions(answer)
+    references = [cjk_numbers.with_attached_units(each) for each in right_solutions(answer)]
     reply = unwrapped(reply, " ".join(references))
     has_units = is_unspaced("".join(references)) or cjk_numbers.has_myriads(reply.said)
     said = cjk_numbers.without_denied(cjk_numbers.with_attached_units(reply.said) if has_units else reply.said)
