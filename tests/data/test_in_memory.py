@@ -92,6 +92,7 @@ def test_rows_with_fields_become_dicts(rows):
         (np.array(["2020-01-02"], "datetime64[ns]"), ["2020-01-02 00:00:00"]), (b"a", "a"), (float("nan"), None),
         (np.ma.array([1, 2], mask=[0, 1]), [1, None]), (sympy.Matrix([[1, 2]]), [["1", "2"]]),
         (pydantic.RootModel[list[int]]([1]), [1]), (collections.UserString("ab"), "ab"),
+        (pydantic.HttpUrl("https://example.com/a"), "https://example.com/a"),
         (uuid.UUID(int=0), "00000000-0000-0000-0000-000000000000"),
     ],
 )  # fmt: skip

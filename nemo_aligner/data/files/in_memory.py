@@ -18,7 +18,7 @@ _OF_JSON = (str, int, float, bool, type(None))
 _SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
 # The packages whose objects are single values with a standard text, such as dates, decimals and formulas
 _WRITTEN_AS_TEXT = ("datetime", "decimal", "fractions", "uuid", "pathlib", "ipaddress", "sympy")
-_GENERIC_TEXT = ("enum", "attr", "pydantic")  # the packages whose `__str__` lists names or fields
+_GENERIC_TEXT = ("enum", "attr._make", "pydantic.main")  # the modules whose `__str__` lists names or fields
 
 
 def listed(values: Iterable, what: str, is_needed: Callable[[str], bool] = lambda column: True) -> list:
@@ -159,7 +159,7 @@ def _rows_of_table(table: Any, where: str) -> Iterable | None:
 def _defines_text(value: object) -> bool:
     """Return whether an object's class has a `__str__` of its own, and not one that describes it for debugging."""
     method = type(value).__str__
-    is_generic = getattr(method, "__globals__", {}).get("__name__", "").partition(".")[0] in _GENERIC_TEXT
+    is_generic = getattr(method, "__globals__", {}).get("__name__") in _GENERIC_TEXT
     is_own = method is not object.__str__ and getattr(method, "__name__", "") != "__repr__" and not is_generic
     return is_own and not isinstance(value, _SCALARS)
 
