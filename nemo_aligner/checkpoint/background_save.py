@@ -55,7 +55,7 @@ class BackgroundSave:
 
     def __init__(self, trainer, best_can_resume: bool = True):
         """`best_can_resume`: False leaves the optimizer's state out of the best checkpoints, where there is a last."""
-        self.trainer, self._best_can_resume, self.is_pending = trainer, best_can_resume, False
+        self.trainer, self.best_can_resume, self.is_pending = trainer, best_can_resume, False
         self._memory = HostMemory()
         self._caller = DistributedAsyncCaller()
         self._failure: Exception | None = None
@@ -140,7 +140,7 @@ class BackgroundSave:
             raise_on_all_ranks(self._failure)
             host.gather()
             if is_global_rank_zero():
-                self._in_thread(lambda: _complete(host, parts, obsolete, self._best_can_resume))
+                self._in_thread(lambda: _complete(host, parts, obsolete, self.best_can_resume))
             yield True
             raise_on_all_ranks(self._failure)
         except OSError:
@@ -172,7 +172,7 @@ class _HostCheckpointIO(_WrappingCheckpointIO):
         if memory is not None:
             memory.rewind()
         self._memory, self._check_room = memory, check_room
-        self._common: memoryview | None = None
+        self._common: bytes | None = None
         self._request = AsyncRequest(None, (), [])
 
     def save_checkpoint(self, checkpoint: dict, path: str | Path, storage_options=None) -> None:
@@ -191,7 +191,7 @@ class _HostCheckpointIO(_WrappingCheckpointIO):
         if is_global_rank_zero():
             serialized = io.BytesIO()
             torch.save(common, serialized)
-            self._common = serialized.getbuffer()
+            self._common = serialized.getvalue()
 
     def _to_host(self, value):
         is_saved_here = (

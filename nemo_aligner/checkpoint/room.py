@@ -41,13 +41,13 @@ def archive_bytes(weight_bytes: int, bundled: int, folder: Path) -> int:
     return weight_bytes + weight_bytes // 64 + 2 * bundled + logs
 
 
-def checkpoint_size(existing: Path, num_folders: int) -> int:
-    """Return the bytes of a checkpoint like the `existing` one, if it is saved in `num_folders`, such as best and last.
+def checkpoint_size(existing: Path, num_versions: int) -> int:
+    """Return the bytes of a checkpoint like the `existing` one, if it is saved in `num_versions`.
 
-    The folders share their tensors, but each can have its own metadata.
+    A best model without the optimizer's state is a second version, which shares the tensors but not the metadata.
     """
     metadata = [file for file in existing.iterdir() if file.is_file() and file.suffix != ".distcp"]
-    return sum(file.stat().st_size for file in [*existing.rglob("*"), *metadata * (num_folders - 1)])
+    return sum(file.stat().st_size for file in [*existing.rglob("*"), *metadata * (num_versions - 1)])
 
 
 def stored_bytes(sharded_state: Any) -> int:

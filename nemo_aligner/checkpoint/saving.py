@@ -206,7 +206,8 @@ class RunCheckpoints(Checkpoints):
 
         def measure() -> Disk:
             existing = filter(is_complete, archive.parent.glob("[!.]*") if self._save.ranking.folders else ())
-            sizes = [checkpoint_size(path, len(self._save.ranking.folders)) for path in existing]
+            num_versions = 1 if self._writer.best_can_resume else len(self._save.ranking.folders)
+            sizes = [checkpoint_size(path, num_versions) for path in existing]
             is_outdated = needed and archive.is_file() and steps_in_archive(archive) <= self._save.step
             is_outdated = is_outdated and self.keeps_last  # or the new checkpoint may not make the archive spare
             return Disk(
