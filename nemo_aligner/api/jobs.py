@@ -60,7 +60,7 @@ def train(
         finally:
             if folder.is_dir() and not values.get("dry_run") and (not saved or _saved_models(folder) != saved):
                 inputs.keep()
-    return Run.read(folder.absolute(), output and Path(output).absolute(), is_finished and not values.get("dry_run"))
+    return Run.read(folder, output and Path(output), is_finished and not values.get("dry_run"))
 
 
 @with_keywords("generate")
@@ -76,7 +76,7 @@ def generate(model: Place, *, output: Place, **keywords: Unpack[options.Generate
     values = named_values("generate", {**keywords, "output": output})
     with inputs_beside(Path(values["output"]), "output") as inputs:
         _run("generate", [model], values, inputs)
-    return Rows(Path(values["output"]).absolute())
+    return Rows(Path(values["output"]))
 
 
 @with_keywords("evaluate")
@@ -93,7 +93,7 @@ def evaluate(*models: Place, **keywords: Unpack[options.Evaluate]) -> Evaluation
     folder = Path(values.setdefault("output", new_evaluation_folder()))
     with inputs_beside(folder, "output") as inputs:
         _run("evaluate", models, values, inputs)
-    return Evaluation.read(folder.absolute())
+    return Evaluation.read(folder)
 
 
 @with_keywords("score")
@@ -112,7 +112,7 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
     target = values.get("output", responses if isinstance(responses, str | os.PathLike) else None)
     with tempfile.TemporaryDirectory() as scratch, inputs_beside(Path(target or f"{scratch}/x"), "output") as inputs:
         _run("score", [source := inputs.data("responses", responses)], values, inputs)
-        rows = Rows(None, read_table(source)) if target is None else Rows(Path(target).absolute())
+        rows = Rows(None, read_table(source)) if target is None else Rows(Path(target))
     if isinstance(responses, pd.DataFrame):  # pandas aligns an assigned column by its index
         rows.table.index = responses.index
     return rows
@@ -132,7 +132,7 @@ def convert_model(source: Place, target: Place, **keywords: Unpack[options.Conve
     target = with_home(target)
     with inputs_beside(Path(target), "target") as inputs:
         _run("convert", [source, target], named_values("convert", keywords), inputs)
-    return Path(target).absolute()
+    return Path(target)
 
 
 def _run(

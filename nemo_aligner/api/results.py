@@ -1,6 +1,7 @@
 """What a job has written, as paths and tables."""
 
 import html
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +14,21 @@ from nemo_aligner.report.scores import first_and_last, in_numbers
 from nemo_aligner.report.validation_loss import read_losses
 
 
-class _WithSummary:
+class _WithPaths:
+    """Keeps a result's paths valid. They read as they were given, and as absolute ones in another working directory."""
+
+    _directory = ""  # the working directory of the call
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_directory", _working_directory())
+
+    def __getattribute__(self, name: str) -> object:
+        value = super().__getattribute__(name)
+        has_moved = isinstance(value, Path) and self._directory != _working_directory()
+        return Path(self._directory, str(value)) if has_moved else value
+
+
+class _WithSummary(_WithPaths):
     """Displays a result's `scores` and its paths, as text and in a notebook."""
 
     scores: pd.DataFrame
@@ -27,7 +42,7 @@ class _WithSummary:
         return f"{table}<pre>{paths}</pre>"
 
     def _paths(self) -> list[str]:
-        return [f"{name:9}{value}" for name, value in vars(self).items() if isinstance(value, Path)]
+        return [f"{name:9}{getattr(self, name)}" for name, value in vars(self).items() if isinstance(value, Path)]
 
 
 @dataclass(frozen=True, repr=False, eq=False)
@@ -74,11 +89,12 @@ class Run(_WithSummary):
         )
 
 
-class Rows:
+class Rows(_WithPaths):
     """The result of `generate` or `score`: the file at `path`, which is None if the rows are only in `table`."""
 
     def __init__(self, path: Path | None, table: pd.DataFrame | None = None):
         self.path, self._table = path, table
+        self.__post_init__()
 
     @property
     def table(self) -> pd.DataFrame:
@@ -126,3 +142,10 @@ def read_table(path: Path) -> pd.DataFrame:
         if pd.api.types.infer_dtype(values := [row.get(name) for row in rows]) == "integer":  # with missing values
             table[name] = pd.array(values)
     return table
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:  # it has been deleted
+        return ""

@@ -182,8 +182,14 @@ def test_paths_are_expanded_and_results_survive_a_change_of_folder(monkeypatch, 
     run = nemo_aligner.train("~/m", prompts=[Path("~/a")], validation="~/b", run="~/runs/a", output=Path("~/trained"))
     assert (run.folder, run.output) == (home / "runs/a", home / "trained") and "~" not in " ".join(lines[0])
     rows = nemo_aligner.generate("m", prompts=["~/a question"], output="rows.jsonl")
-    assert rows.path == tmp_path / "rows.jsonl" and nemo_aligner.convert_model("m", "~/x") == home / "x"
-    assert not (tmp_path / "~").exists()
+    assert nemo_aligner.convert_model("m", "~/x") == home / "x" and not (tmp_path / "~").exists()
+    run = nemo_aligner.train("m", prompts=["a"], run="runs/b", output="trained")
+    given = [Path("runs/b"), Path("trained"), Path("rows.jsonl")]
+    assert [run.folder, run.output, rows.path] == given and nemo_aligner.convert_model("m", "x") == Path("x")
+    rows.path.write_text('{"response": "a"}\n')
+    monkeypatch.chdir(tmp_path.parent)
+    assert [run.folder, run.output, rows.path] == [tmp_path / each for each in given]
+    assert str(tmp_path / "trained") in repr(run) and list(rows.table["response"]) == ["a"]
 
 
 def test_a_template_can_be_text_and_a_pickle_is_private(inputs):
