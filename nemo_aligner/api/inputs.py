@@ -19,10 +19,11 @@ from typing import Any
 from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.nlp.prompt_records import is_standard_column
+from nemo_aligner.data.nlp.prompt_records import is_for_model
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import PICKLE
+from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
 
 
@@ -69,7 +70,7 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        rows = [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword, is_standard_column)]
+        rows = [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword, is_for_model)]
         if not rows:
             raise ConfigError(f"{keyword} has no rows")
         return self._write_data(keyword, ".jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
@@ -93,7 +94,8 @@ class Inputs:
             keyword, code = given[index]
             name = _name_of(code) if _name_of(code).isidentifier() else keyword
             number = 1 + sum(path.name.startswith(keyword) for path in self._written)
-            names[index] = f"{self._write(f'{keyword}_{number}_{name}{PICKLE}', content)}:{name}"
+            path = self._write(f"{keyword}_{number}_{name}{PICKLE}", content + ending_of_pickle(code))
+            names[index] = f"{path}:{name}"
         return names
 
     def _pickled(self, given: list[tuple[str, Any]]) -> list[bytes]:

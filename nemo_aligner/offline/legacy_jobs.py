@@ -1,13 +1,11 @@
 """The settings with which a `generate`, `evaluate` or `score` job is resumed if an earlier release began it."""
 
-import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from nemo_aligner.device import default_precision
-from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.stored_files import read_record
 
@@ -48,16 +46,6 @@ def rules_today(stored: dict[str, Any], version: str | None) -> dict[str, Any]:
 def job_today(stored: dict[str, Any]) -> dict[str, Any]:
     """Return the contents of a `job.json`, with defaults for --precision and --rounding if it predates 0.10.0."""
     return {"--precision": default_precision(), "--rounding": "nearest", **stored}
-
-
-def differs_only_in_pickles(stored: Mapping[str, Any], settings: Mapping[str, Any]) -> bool:
-    """Return whether 0.13.0 wrote a `job.json` whose tools differ from those of `settings` only in their pickles.
-
-    That release pickled each function separately, so the digests differ even for unchanged code.
-    """
-    described = [str(each.get("environment")) for each in (stored, settings)]
-    named = {re.sub(rf"({re.escape(PICKLE)}:\w+) [0-9a-f]{{64}}", r"\1", text) for text in described}
-    return "answer marks" not in stored and described[0] != described[1] and len(named) == 1  # 0.14.0 added this key
 
 
 def version_of_jobs(job_files: Iterable[Path]) -> str | None:

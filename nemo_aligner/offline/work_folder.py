@@ -17,10 +17,10 @@ from typing import Any
 
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import warn_once
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
-from nemo_aligner.offline.legacy_jobs import differs_only_in_pickles, job_today
+from nemo_aligner.offline.legacy_jobs import job_today
 from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.legacy_pickles import as_in_0_13
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line
@@ -52,13 +52,8 @@ class WorkFolder:
         if not self.has_responses:
             return
         earlier, settings = self.sampled_with(), json.loads(json.dumps(settings))
-        if differs_only_in_pickles(earlier, settings):
-            del settings["environment"]
-            warn_once(
-                f"0.13.0 began {self.path}, so changes to its tools cannot be detected, and each tool had its own copy "
-                "of shared variables; if you have edited the tools, or they share variables, give another --output"
-            )
-        for name in (name for name in settings if earlier.get(name) != settings[name]):
+        in_0_13 = json.loads(as_in_0_13(json.dumps(settings)))
+        for name in (name for name in settings if earlier.get(name) not in (settings[name], in_0_13[name])):
             raise ConfigError(
                 f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
                 f"{settings[name]}); restore it, give another --output, or delete that folder to start over"

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from nemo_aligner.caller import current_caller
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.rewards.legacy_pickles import with_digest_in_0_13
 from nemo_aligner.rewards.reach import Reach, is_users_file
 
 GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
@@ -126,10 +127,12 @@ def is_grader_class(value: object) -> bool:
 
 
 def digest_of_files(source: Source, function: Callable) -> str | None:
-    """Return the SHA-256 of the function's file or pickle and of the user's modules that it uses; None without any."""
+    """Return a digest of the function's file or pickle and of the user's modules that it uses; None without any."""
     files = files_of(source, function) if source.content is None else files_of_pickle(source)
-    contents = [source.content or b"", *(path.read_bytes() for path in files)]
-    return hashlib.sha256(b"".join(contents)).hexdigest() if source.content or files else None
+    digest = hashlib.sha256(b"".join([source.content or b"", *map(Path.read_bytes, files)])).hexdigest()
+    if source.content is not None:
+        return with_digest_in_0_13(digest, source.content)
+    return digest if files else None
 
 
 def revision_of(source: Source, code: Any, has_schema: bool = False) -> Revision | None:

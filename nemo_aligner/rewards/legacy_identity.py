@@ -1,8 +1,9 @@
-"""Recognizes rewards saved before 0.7.0, which identified a built-in grader by its file's checksum, not its version."""
+"""Recognizes the saved rewards of earlier releases, which identified the same reward by another text."""
 
 import re
 
 from nemo_aligner.rewards.functions.reasoning_view import identity_suffix
+from nemo_aligner.rewards.legacy_pickles import as_in_0_13
 
 _TAG = re.compile(r"<(\w+)\.\w+ version 1>")
 # By release and module: the checksums under which that release saved the verdicts of what is now version 1.
@@ -31,12 +32,12 @@ _CHECKSUMS = {
 
 
 def earlier_identities(identity: str) -> set[str]:
-    """Return the texts with which releases 0.4 to 0.6 identified the saved rewards that `identity` identifies today.
+    """Return the texts with which earlier releases identified the saved rewards that `identity` identifies today.
 
-    Those releases wrote the checksum of a built-in grader's file in place of its version. The version is replaced only
-    if the grader still scores as it did in that release.
+    Releases 0.4 to 0.6 wrote the checksum of a built-in grader's file in place of its version. The version is replaced
+    only if the grader still scores as it did in that release. Release 0.13 had other digests for pickled functions.
     """
-    return {_as_in_release(identity, release) for release in _CHECKSUMS}
+    return {as_in_0_13(identity), *(_as_in_release(identity, release) for release in _CHECKSUMS)}
 
 
 def identity_in_0_4(identity: str, sees: str) -> str:

@@ -7,6 +7,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import ipaddress
 import sqlite3
 import types
 import uuid
@@ -23,7 +24,7 @@ import torch
 from packaging.version import Version
 
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.nlp.prompt_records import is_standard_column
+from nemo_aligner.data.nlp.prompt_records import is_for_model
 from nemo_aligner.log import log
 
 ROW = {"prompt": "a?", "answer": 1}
@@ -52,6 +53,26 @@ class Document:
         return "<Document>"
 
     __str__ = __repr__
+
+
+class Root:
+    def __repr__(self):
+        return "sqrt(2)"
+
+
+@dataclasses.dataclass
+class Share:
+    percent: int
+
+    def __repr__(self):
+        return f"{self.percent}%"
+
+    __str__ = __repr__
+
+
+class Problem:
+    def __repr__(self):
+        return "Problem(question='a?', answer=1)"
 
 
 class Frame:
@@ -87,6 +108,7 @@ def test_rows_with_fields_become_dicts(rows):
         ({10, 2}, [2, 10]), (frozenset("ba"), ["a", "b"]), (range(2), [0, 1]), (collections.deque([1]), [1]),
         (torch.tensor([[1, 2]]), [[1, 2]]), (torch.tensor(1), 1), (np.array(1), 1), (np.array([[0.5]]), [[0.5]]),
         (pd.Series([1]), [1]), (pa.array([1]), [1]), (array.array("i", [1]), [1]), ({"a": 1}.keys(), ["a"]),
+        (types.SimpleNamespace(**ROW), ROW), (np.bool_(True), True), (np.str_("a"), "a"),
         ([Row(**ROW)], [ROW]), (pd.DataFrame([ROW]), [ROW]), ({np.int64(1): [pd.NA]}, {1: [None]}), (Color.RED, "red"),
         (datetime.date(2020, 1, 2), "2020-01-02"), (decimal.Decimal("1.50"), "1.50"), (Path("a/b"), "a/b"),
         (np.array(["2020-01-02"], "datetime64[ns]"), ["2020-01-02 00:00:00"]), (b"a", "a"), (float("nan"), None),
@@ -104,6 +126,7 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
     ("rows", "message"),
     [
         ([ROW, object()], r"prompts\[1\] has the type object"),
+        ([Problem()], r"prompts\[0\] has the type Problem"),
         ([{"check": len}], r"prompts\[0\]\['check'\] has the type builtin_function"),
         ([{"answer": iter([1])}], "has the type list_iterator"),
         ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
@@ -120,8 +143,13 @@ def test_other_objects_are_rejected_with_their_place(rows, message):
 
 
 @pytest.mark.parametrize(
-    ("value", "text"), [(Version("1.0rc1"), "1.0rc1"), (Mood.HAPPY, "happy"), (Ratio(3, 4), "3/4")]
-)
+    ("value", "text"),
+    [
+        (Version("1.0rc1"), "1.0rc1"), (Mood.HAPPY, "happy"), (Ratio(3, 4), "3/4"), (Root(), "sqrt(2)"),
+        (Share(5), "5%"), (1 + 2j, "(1+2j)"), (sympy.FiniteSet(1, 2), "{1, 2}"), (pd.Period("2020-01"), "2020-01"),
+        (ipaddress.ip_network("10.0.0.0/8"), "10.0.0.0/8"), (np.timedelta64(1, "D"), "1 days 00:00:00"),
+    ],
+)  # fmt: skip
 def test_an_object_that_defines_its_text_becomes_that_text(value, text):
     assert listed([{"answer": value}], "prompts") == [{"answer": text}]
 
@@ -134,18 +162,39 @@ def test_a_generated_text_does_not_replace_the_fields():
     assert listed([{"answer": values}], "prompts") == [{"answer": [ROW, ROW]}]
 
 
-def test_another_column_with_an_object_is_left_out_of_all_rows_with_one_warning(monkeypatch):
-    monkeypatch.setattr(log, "warning", (warnings := []).append)
-    rows = [ROW | {"image": None}, ROW | {"image": [object()]}, ROW | {"image": object()}]
-    assert listed(rows, "prompts", is_standard_column) == [ROW] * 3
+@pytest.fixture
+def warnings(monkeypatch):
+    monkeypatch.setattr(log, "warning", (messages := []).append)
+    return messages
+
+
+@pytest.mark.parametrize("column", ["details", "answer"])
+@pytest.mark.parametrize("image", [object(), b"\x89PNG"])
+def test_an_object_without_a_text_becomes_null_and_leaves_its_neighbours(column, image, warnings):
+    rows = [{"prompt": "a?", column: {"text": "4", "image": image}}] * 2
+    assert listed(rows, "prompts", is_for_model) == [{"prompt": "a?", column: {"text": "4", "image": None}}] * 2
     (warning,) = warnings
-    assert "the column 'image' is left out" in warning and "prompts[1]['image'] has the type object" in warning
+    assert f"prompts[0]['{column}']['image'] has " in warning and warning.endswith("such objects become None")
 
 
-@pytest.mark.parametrize("column", ["prompt", "Question", "answer", "tools", "System", "choices", "response"])
-def test_a_standard_column_with_an_object_is_rejected(column):
+def test_a_reward_gets_a_description_as_text_with_a_warning(warnings):
+    assert listed([{"answer": Problem()}], "prompts", is_for_model) == [{"answer": repr(Problem())}]
+    assert ['their printed text, such as "Problem(' in each for each in warnings] == [True]
+
+
+def test_a_message_can_have_an_object_beside_its_content(warnings):
+    message = {"role": "user", "content": "a?"}
+    assert listed([[message | {"source": object()}]], "prompts", is_for_model) == [[message | {"source": None}]]
+    assert len(warnings) == 1
+    for content in (Document(), [{"type": "text", "text": Document()}]):
+        with pytest.raises(TypeError, match="has the type Document"):
+            listed([{"messages": [message | {"content": content}]}], "prompts", is_for_model)
+
+
+@pytest.mark.parametrize("column", ["prompt", "Question", "tools", "System", "choices", "response"])
+def test_the_model_never_gets_a_description(column):
     with pytest.raises(TypeError, match="a data file cannot hold"):
-        listed([ROW | {column: [len]}], "prompts", is_standard_column)
+        listed([ROW | {column: [len]}], "prompts", is_for_model)
 
 
 def test_the_rows_of_a_database_keep_their_names():

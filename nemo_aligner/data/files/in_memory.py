@@ -2,11 +2,13 @@
 
 import dataclasses
 import enum
+import functools
 import json
+import re
 from collections import UserString
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import pandas as pd
@@ -14,20 +16,28 @@ import pandas as pd
 from nemo_aligner.data.files.json_values import as_in_json
 from nemo_aligner.log import log
 
+# The place of a value: the name of the data, and then the row's index and the keys that lead to the value.
+Place = tuple[Any, ...]
+# Returns the value to use in place of an object that has neither a JSON form nor a text of its own.
+Fallback = Callable[[Any, Place], Any]
+
 _OF_JSON = (str, int, float, bool, type(None))
-_SCALARS = (str, bytes, int, float, complex, np.generic, pd.Period, pd.Interval)
-# The packages whose objects are single values with a standard text, such as dates, decimals and formulas
-_WRITTEN_AS_TEXT = ("datetime", "decimal", "fractions", "uuid", "pathlib", "ipaddress", "sympy")
+_SCALARS = (str, bytes, int, float, np.number, np.bool_, np.datetime64)
 _GENERIC_TEXT = ("enum", "attr._make", "pydantic.main")  # the modules whose `__str__` lists names or fields
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
-def listed(values: Iterable, what: str, is_needed: Callable[[str], bool] = lambda column: True) -> list:
+def listed(values: Iterable, what: str, is_for_model: Callable[[str], bool] = lambda column: True) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
-    A column with an object that JSON cannot represent is left out with a warning, unless `is_needed(column)`.
+    An object with neither a JSON form nor a text of its own becomes its `repr`, with one warning per column. If that
+    `repr` has a memory address, which differs in each process, the object becomes None.
+
+    Args:
+        is_for_model: whether the model may read or learn a column's values, so that it must not have such objects.
 
     Raises:
-        TypeError: naming `what`, for a single value, a dict of splits, or such an object anywhere else.
+        TypeError: naming `what`, for a single value, a dict of splits, or such an object that is for the model.
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
@@ -35,88 +45,103 @@ def listed(values: Iterable, what: str, is_needed: Callable[[str], bool] = lambd
         are_splits = isinstance(values, Mapping) and not any(map(pd.api.types.is_scalar, values.values()))
         advice = f"; of several splits, name one of {[*values]}" if are_splits else ""
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
-    if (rows := _rows_of_table(values, what)) is None:
-        rows = plain(values, what) if isinstance(values, Set) else values
-    left_out = dict[str, TypeError]()
-    converted = [_row(row, f"{what}[{index}]", is_needed, left_out) for index, row in enumerate(rows)]
-    for column, error in left_out.items():
-        log.warning(f"the column {column!r} is left out of the rows: {error}")
-        for row in converted:
-            if isinstance(row, dict):
-                row.pop(column, None)
-    return converted
+    if (rows := _rows_of_table(values)) is None:
+        if hasattr(type(values), "columns"):
+            raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
+        rows = plain(values, (what,)) if isinstance(values, Set) else values
+    fallback = functools.partial(_described, is_for_model, set[tuple[str, bool]]())
+    return [_row(row, (what, index), fallback) for index, row in enumerate(rows)]
 
 
-def plain(value: Any, where: str) -> Any:
+def _rejected(value: Any, place: Place) -> NoReturn:
+    raise TypeError(_problem(value, place))
+
+
+def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
     """Return a value as JSON has it: a container as a list or a dict, an enum as its value, a date as its text.
 
     Raises:
-        TypeError: naming `where`, for any other object whose class does not define its text with `__str__`.
+        TypeError: naming `place`, for a key that is a container. The default `fallback` raises it too.
     """
     if type(value) in _OF_JSON:
         return value
     if isinstance(value, UserString):
         return value.data
     if getattr(type(value), "__pydantic_root_model__", False):
-        return plain(value.root, where)
-    if _defines_text(value) and (isinstance(value, enum.Enum) or _fields(value) is not None):
-        return str(value)
+        return plain(value.root, place, fallback)
     if isinstance(value, enum.Enum):
-        return plain(value.value, where)
+        return str(value) if _has_own_text(value) else plain(value.value, place, fallback)
     if value is pd.NA or value is pd.NaT:
         return None
     if (fields := value if isinstance(value, Mapping) else _fields(value)) is not None:
-        return {_key(key, where): plain(item, f"{where}[{key!r}]") for key, item in fields.items()}
-    if _is_scalar(value):
+        if fields is not value and _has_own_text(value):
+            return str(value)
+        return {_key(key, place, fallback): plain(item, (*place, key), fallback) for key, item in fields.items()}
+    if isinstance(value, _SCALARS) or _is_formula(value):
         try:
             return as_in_json(value)
         except UnicodeDecodeError:
-            raise TypeError(f"{where} has bytes that are not UTF-8; to use them, convert them to a text") from None
-    if (rows := _rows_of_table(value, where)) is not None:
-        return plain(rows, where)
+            return fallback(value, place)
+    if (rows := _rows_of_table(value)) is not None:
+        return plain(rows, place, fallback)
     if isinstance(value, np.ndarray) and value.dtype.kind in "mMV":  # `tolist` would lose dates and the fields' names
         value = np.asarray(value)
-        return plain(list(value) if value.ndim else value[()], where)
+        return plain(list(value) if value.ndim else value[()], place, fallback)
     for method in ("tolist", "to_pylist", "to_list", "as_py"):  # of torch, pandas, Arrow and polars
         if hasattr(type(value), method):
-            return plain(getattr(value, method)(), where)
-    if isinstance(value, Collection) and not isinstance(value, type):
-        items = [plain(item, where) for item in value]
+            return plain(getattr(value, method)(), place, fallback)
+    if isinstance(value, Collection) and not isinstance(value, type) and not hasattr(value, "columns"):
+        items = [plain(item, place, fallback) for item in value]
         return sorted(items, key=_order) if isinstance(value, set | frozenset) else items
-    if _defines_text(value) and not isinstance(value, Iterable):  # such as a URL or an ID
-        return str(value)
-    raise TypeError(
-        f"{where} has the type {type(value).__name__}, which a data file cannot hold; to use it, convert it to a text, "
-        "a number, a list or a dict"
-    )
+    return str(value) if _has_own_text(value) else fallback(value, place)
 
 
-def _row(row: Any, where: str, is_needed: Callable[[str], bool], left_out: dict[str, TypeError]) -> Any:
-    """Return a row as a dict if it has named columns, and add each column that is left out to `left_out`."""
-    if type(row) is not dict and _rows_of_table(row, where) is not None:
-        raise TypeError(f"{where} is a table, not a row; join the tables into one")
+def _row(row: Any, place: Place, fallback: Fallback) -> Any:
+    """Return a row as a dict if it has named columns, and otherwise as a single value."""
+    if type(row) is not dict and _rows_of_table(row) is not None:
+        raise TypeError(f"{_as_code(place)} is a table, not a row; join the tables into one")
     if hasattr(row, "_asdict"):  # a named tuple
         row = row._asdict()
     has_keys = hasattr(type(row), "keys") and hasattr(type(row), "__getitem__")  # such as a Series or a database's row
     columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
     if columns is None:
-        return _cell(row, where)
-    cells = {}
-    for name, value in columns.items():
-        try:
-            cells[str(name)] = _cell(value, f"{where}[{name!r}]")
-        except TypeError as error:
-            if is_needed(str(name)):
-                raise
-            left_out.setdefault(str(name), error)
-    return cells
+        return _cell(row, place, fallback)
+    return {str(name): _cell(value, (*place, name), fallback) for name, value in columns.items()}
 
 
-def _cell(value: Any, where: str) -> Any:
+def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
     """Return a cell as JSON has it. A NaN is a missing value here, as in pandas."""
     if type(value) in _OF_JSON:
         return value if value == value else None
-    return None if _is_scalar(value) and pd.isna(value) is True else plain(value, where)
+    return None if pd.api.types.is_scalar(value) and pd.isna(value) else plain(value, place, fallback)
+
+
+def _described(
+    is_for_model: Callable[[str], bool], warned: set[tuple[str, bool]], value: Any, place: Place
+) -> str | None:
+    """Return an object's `repr`, or None if that is of no use to a reward; warn of each column that is not `warned`."""
+    keys = list(map(str, place[2:]))
+    if all(key == "content" or is_for_model(key) for key in keys[:1] + keys[-1:]):  # a message can have other keys
+        _rejected(value, place)
+    text = None if isinstance(value, bytes) or _ADDRESS.search(str(value)) else str(value)
+    if (kind := (keys[0], text is None)) not in warned:
+        warned.add(kind)
+        result = "None" if text is None else f"their printed text, such as {text!r:.60}"
+        log.warning(f"{_problem(value, place)}. In this column, such objects become {result}")
+    return text
+
+
+def _problem(value: object, place: Place) -> str:
+    if isinstance(value, bytes):
+        return f"{_as_code(place)} has bytes that are not UTF-8; to use them, convert them to a text"
+    return (
+        f"{_as_code(place)} has the type {type(value).__name__}, which a data file cannot hold; to use it, convert it "
+        "to a text, a number, a list or a dict"
+    )
+
+
+def _as_code(place: Place) -> str:
+    return place[0] + "".join(f"[{key!r}]" for key in place[1:])
 
 
 def _order(item: Any) -> tuple[int, Any]:
@@ -124,9 +149,9 @@ def _order(item: Any) -> tuple[int, Any]:
     return (0, item) if isinstance(item, int | float) else (1, item if isinstance(item, str) else json.dumps(item))
 
 
-def _key(key: Any, where: str) -> Any:
-    if isinstance(converted := plain(key, where), list | dict):
-        raise TypeError(f"{where} has the key {key!r:.60}, which a data file cannot hold; use texts as keys")
+def _key(key: Any, place: Place, fallback: Fallback) -> Any:
+    if isinstance(converted := plain(key, place, fallback), list | dict):
+        raise TypeError(f"{_as_code(place)} has the key {key!r:.60}, which a data file cannot hold; use texts as keys")
     return converted
 
 
@@ -144,31 +169,33 @@ def _fields(value: Any) -> Mapping[str, Any] | None:
     return vars(value) if isinstance(value, SimpleNamespace) else None
 
 
-def _rows_of_table(table: Any, where: str) -> Iterable | None:
-    """Return the rows of a data frame, whose own iterator yields columns; None for any other object."""
+def _rows_of_table(table: Any) -> Iterable | None:
+    """Return the rows of a table from pandas, polars or Arrow, which iterates over its columns; otherwise None."""
     if isinstance(table, pd.DataFrame):
         return table.to_dict("records")
-    if not hasattr(type(table), "columns") or isinstance(table, tuple):
-        return None
-    for method in ("to_dicts", "to_pylist"):  # of polars and Arrow
-        if hasattr(table, method):
-            return getattr(table, method)()
-    raise TypeError(f"{where} is a {type(table).__name__}; convert it to a pandas, polars or Arrow table")
+    methods = ("to_dicts", "to_pylist") if hasattr(type(table), "columns") else ()
+    return next((getattr(table, method)() for method in methods if hasattr(table, method)), None)
 
 
-def _defines_text(value: object) -> bool:
-    """Return whether an object's class has a `__str__` of its own, and not one that describes it for debugging."""
-    method = type(value).__str__
-    is_generic = getattr(method, "__globals__", {}).get("__name__") in _GENERIC_TEXT
-    is_own = method is not object.__str__ and getattr(method, "__name__", "") != "__repr__" and not is_generic
-    return is_own and not isinstance(value, _SCALARS)
+def _has_own_text(value: object) -> bool:
+    """Return whether `str(value)` is the object's text, and not a description for debugging.
+
+    A description comes from `__repr__`, and has one of Python's two conventional forms: `<...>` or `ClassName(...)`.
+    """
+    kind = type(value)
+    if isinstance(value, (*_SCALARS, np.void)) or kind is SimpleNamespace:
+        return False
+    if getattr(kind.__str__, "__globals__", {}).get("__name__") in _GENERIC_TEXT:
+        return False
+    if kind.__str__ not in (object.__str__, kind.__repr__):
+        return True
+    names = "|".join(re.escape(base.__name__) for base in kind.__mro__)
+    return not re.fullmatch(rf"<.*>|(?:\S*\.)?(?:{names})\(.*\)", str(value), re.DOTALL)
 
 
-def _is_scalar(value: object) -> bool:
-    is_text = (kind.__module__.partition(".")[0] in _WRITTEN_AS_TEXT for kind in type(value).__mro__)
-    if isinstance(value, _SCALARS):
-        return not isinstance(value, np.void)
-    return any(is_text) and not hasattr(value, "tolist")  # SymPy also has matrices
+def _is_formula(value: object) -> bool:
+    """Return whether a value is from SymPy, whose sets and tuples are written as text, but not its matrices."""
+    return any(kind.__module__.startswith("sympy.") for kind in type(value).__mro__) and not hasattr(value, "tolist")
 
 
 def _are_columns(values: Mapping) -> bool:

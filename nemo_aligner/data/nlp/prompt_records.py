@@ -22,6 +22,7 @@ from nemo_aligner.data.nlp.own_rows import EXAMPLE_MARKS, LINE_KEYS, is_example,
 from nemo_aligner.data.nlp.prompt_forms import (
     CHATS,
     KNOWN,
+    REFERENCE_COLUMNS,
     AnswerMarks,
     Reading,
     as_it_is,
@@ -263,9 +264,11 @@ def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:
     }
 
 
-def is_standard_column(name: str) -> bool:
-    """Return whether the library reads a column of this name without being told to."""
-    return name in columns_to_check([name], AS_IT_IS) or name.lower() in (*_SYSTEM, *RESPONSE_KEYS, "environment")
+def is_for_model(column: str) -> bool:
+    """Return whether a column of this name is read into a prompt or a response, without being mapped."""
+    name = column.lower()
+    is_read = name in (*KNOWN, *_SYSTEM, *_OF_TEMPLATE, *RESPONSE_KEYS, "functions") or may_be_option(column)
+    return is_read and name not in (*REFERENCE_COLUMNS, "label", "reward_model")
 
 
 def with_prompt(record: dict, form: RecordForm = AS_IT_IS) -> dict:

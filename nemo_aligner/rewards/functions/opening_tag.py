@@ -22,6 +22,7 @@ from nemo_aligner.log import note_once
 from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.legacy_pickles import as_in_0_13
 from nemo_aligner.rewards.texts import Answer, opening_tag_of, response_text
 from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
@@ -337,12 +338,13 @@ class TagChoice:
                 "wrote (--reward-sees full_with_tag changes that)"
             )
 
-    def _file(self) -> Path | None:
-        key = hashlib.sha256(ascii((self._signature.description, self._sign)).encode()).hexdigest()[:16]
+    def _file(self, description: str) -> Path | None:
+        key = hashlib.sha256(ascii((description, self._sign)).encode()).hexdigest()[:16]
         return self._folder and self._folder / SAVED_FINDINGS.replace("*", key)
 
     def _saved(self) -> Mapping[str, Any]:
-        return read_record(file) if (file := self._file()) else {}
+        files = map(self._file, (self._signature.description, as_in_0_13(self._signature.description)))
+        return next((read_record(file) for file in files if file and file.exists()), {})
 
     def _load(self) -> None:
         saved = self._saved()
@@ -351,7 +353,8 @@ class TagChoice:
 
     def _note(self, finding: Finding | None) -> None:
         self.finding = finding
-        if finding and self._may_save and (file := self._file()) and finding != self._saved().get("finding"):
+        file = self._file(self._signature.description)
+        if finding and self._may_save and file and finding != self._saved().get("finding"):
             best = str(self._best_tried)  # JSON has no infinity
             write_record(file, {"reward": self.name, "finding": finding, "best_tried": best})
 

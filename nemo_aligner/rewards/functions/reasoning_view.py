@@ -45,9 +45,10 @@ class TagMentions:
     anywhere: bool = False
 
     @classmethod
-    def of(cls, source: Source, function: Callable, constants: dict) -> "TagMentions":
+    def of(cls, source: Source, function: Callable, constants: dict, as_in_0_13: bool = False) -> "TagMentions":
+        """Search a function for the tags. With `as_in_0_13`, search a pickled one where that release did."""
         is_built_in = inspect.isclass(function) and function.__module__.startswith(GRADERS)
-        texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function))]
+        texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function, as_in_0_13))]
         found = [text for text in texts if _has_tag(text.read_bytes() if isinstance(text, Path) else text)]
         in_code = any(isinstance(text, bytes) or _has_tag(_without_comments(text)) for text in found)
         return cls(in_code, bool(found))
@@ -93,7 +94,7 @@ def _has_tag(text: bytes) -> bool:
     return b"think" in text.lower() and _TAG.search(text) is not None
 
 
-def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
+def _texts_of(source: Source, function: Callable, as_in_0_13: bool) -> Iterator[bytes | Path]:
     """Yield the source files to search for `<think>` tags: a reward function's, and those of functions it imports.
 
     The strings of a pickled function, and the `repr` of a partial function, are yielded as bytes.
@@ -101,16 +102,17 @@ def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
     inner = inspect.unwrap(function)
     if isinstance(inner, functools.partial):
         yield repr(inner).encode()
-        yield from _texts_of(source, inner.func)
+        yield from _texts_of(source, inner.func, as_in_0_13)
         return
     variables = getattr(inner, "__globals__", {})
     imported = [x for x in variables.values() if inspect.isfunction(x) and not x.__module__.startswith("nemo_aligner.")]
     files = {*files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
     if source.content is not None:  # it has the calling program's own code, whose file may have much else
-        yield "\0".join(reach_of_pickle(source).texts).encode(errors="replace")
+        yield source.content if as_in_0_13 else "\0".join(reach_of_pickle(source).texts).encode(errors="replace")
         imported = [each for each in imported if each.__module__ != "__main__"]
-        files = set() if inner.__module__ == "__main__" else files | {Path(variables.get("__file__") or "")}
-        files.update(files_of_pickle(source))
+        own_file = set() if as_in_0_13 else {Path(variables.get("__file__") or "")}
+        files = set() if inner.__module__ == "__main__" else files | own_file
+        files.update(() if as_in_0_13 else files_of_pickle(source))
     yield from filter(Path.is_file, files | {Path(each.__code__.co_filename) for each in imported})
 
 
