@@ -25,8 +25,9 @@ unexport PYTHONDONTWRITEBYTECODE
 install: $(INSTALLED)-dev
 	@touch $(EXTRAS:%=$(INSTALLED)-%)
 
+# An existing environment keeps its Python; creating it again with another one would mix the two.
 $(INSTALLED): requirements.lock pyproject.toml
-	@$(PYTHON) -m venv $(VENV)
+	@$(BIN)/python -m pip --version > /dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
 	@$(BIN)/python scripts/install.py
 	@touch $@
 
