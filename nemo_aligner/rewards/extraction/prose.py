@@ -23,6 +23,7 @@ _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  #
 JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
 _STEP_NUMBER = re.compile(r"^[ \t#*]*(?:step \d+\b[.:]?|\d{1,2}[.)](?= .*\w)|[-\u2022] )", re.IGNORECASE | re.MULTILINE)
+_DISPLAYED = re.compile(r"^[ \t]*(?:\$\$|\\\[)[ \t\r]*\n[ \t]*(\S.*)\n[ \t]*(?:\$\$|\\\])", re.MULTILINE)
 _ABBREVIATION = r"(?<!\b[A-Z]\.)(?<!\.[a-z]\.)(?<!\b(?:Mr|Ms|Dr|St|Mt|Jr|vs)\.)(?<!\bMrs\.)"
 _SENTENCE_END = re.compile(rf"\n|(?<=[.!?]){_ABBREVIATION} +(?!=)|(?<=[A-Z]\.) (?=(?:The|It|This|So|Or|If|Wait|Hmm)\b)")
 
@@ -104,8 +105,12 @@ def first_sentence(text: str) -> str:
 
 
 def sentences(text: str) -> list[str]:
-    """Split a response into sentences, without step numbers and bullets."""
-    text = _STEP_NUMBER.sub("", with_plain_punctuation(text[-_MAX_CHARACTERS:]))
+    """Split a response into sentences, without step numbers and bullets.
+
+    A displayed formula keeps its delimiters, also if they have lines of their own.
+    """
+    text = _DISPLAYED.sub(r"$$\1$$", text[-_MAX_CHARACTERS:])
+    text = _STEP_NUMBER.sub("", with_plain_punctuation(text))
     return [sentence.strip() for sentence in _SENTENCE_END.split(text) if sentence.strip()]
 
 

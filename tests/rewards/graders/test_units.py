@@ -78,3 +78,10 @@ def test_compound_quantity() -> None:
         "It is not 3 hours 20 minutes.",
     ]
     assert rewards(MathAnswer, "3 hours 20 minutes", *right, *wrong) == [1] * len(right) + [0] * len(wrong)
+
+
+@pytest.mark.parametrize("unit", ["cups", "杯"])
+@pytest.mark.parametrize("display", ["$$\n{}\n$$", "\\[\n{}\n\\]", "   $$\n   {}\n   $$  ", "$$\r\n{}\r\n$$"])
+def test_displayed_formula_can_end_with_a_unit(display: str, unit: str) -> None:
+    formulas = (rf"{calculation} \text{{ {unit}}}" for calculation in ("60 - 40 = 20", "20 + 40 = 60"))
+    assert rewards(MathAnswer, "20", *(f"She needs:\n{display.format(each)}" for each in formulas)) == [1, 0]
