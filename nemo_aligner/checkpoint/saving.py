@@ -343,5 +343,6 @@ def _lack_of_room(disk: Disk) -> OSError:
     """Return the error for a checkpoint that does not fit."""
     lack = f"it needs {size_in_words(disk.checkpoint)}, and {size_in_words(disk.free)} are free"
     if disk.checkpoint <= disk.free:
-        lack += ", but the final model would then not fit"
+        reserved = max(disk.archive, disk.free + disk.old_archive - disk.room)
+        lack += f", but the final model, which needs {size_in_words(reserved)}, would then not fit"
     return OSError(errno.ENOSPC, f"the checkpoint could not be written: {lack}")
