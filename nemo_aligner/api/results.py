@@ -17,10 +17,19 @@ from nemo_aligner.report.validation_loss import read_losses
 class _WithPaths:
     """Keeps a result's paths valid. They read as they were given, and as absolute ones in another working directory."""
 
-    _directory = ""  # the working directory of the call
+    __slots__ = ("_directory",)  # the working directory of the call; as a slot, it is not among `vars(result)`
+    _directory: str
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_directory", _working_directory())
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leave the directory out of a pickle, so that its relative paths stay valid if the project is moved."""
+        return {name: getattr(self, name) for name in vars(self)}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state)
+        self.__post_init__()
 
     def __getattribute__(self, name: str) -> object:
         value = super().__getattribute__(name)

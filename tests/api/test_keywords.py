@@ -1,6 +1,7 @@
 """Keywords become the command line that the same values would be typed as, and data and functions become files."""
 
 import contextlib
+import copy
 import functools
 import inspect
 import json
@@ -187,7 +188,9 @@ def test_paths_are_expanded_and_results_survive_a_change_of_folder(monkeypatch, 
     given = [Path("runs/b"), Path("trained"), Path("rows.jsonl")]
     assert [run.folder, run.output, rows.path] == given and nemo_aligner.convert_model("m", "x") == Path("x")
     rows.path.write_text('{"response": "a"}\n')
+    stored = pickle.dumps(type(run)(**vars(run)))
     monkeypatch.chdir(tmp_path.parent)
+    assert (pickle.loads(stored).output, copy.copy(run).output) == (Path("trained"), tmp_path / "trained")
     assert [run.folder, run.output, rows.path] == [tmp_path / each for each in given]
     assert str(tmp_path / "trained") in repr(run) and list(rows.table["response"]) == ["a"]
 
