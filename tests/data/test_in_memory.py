@@ -21,6 +21,7 @@ import pydantic
 import pytest
 import sympy
 import torch
+from omegaconf import OmegaConf
 from packaging.version import Version
 
 from nemo_aligner.data.files.in_memory import listed
@@ -75,6 +76,34 @@ class Problem:
         return "Problem(question='a?', answer=1)"
 
 
+class Reply(pydantic.BaseModel):
+    """Prints as the objects of OpenAI's client do."""
+
+    prompt: str
+    answer: int
+
+    def __str__(self):
+        return repr(self)
+
+
+class Bases(collections.UserList):
+    def __str__(self):
+        return "".join(self)
+
+
+@dataclasses.dataclass
+class Call:
+    city: str
+
+    def __str__(self):
+        return f"get_weather(city={self.city!r})"
+
+
+class Tagged:
+    def __repr__(self):
+        return "<answer>4</answer>"
+
+
 class Frame:
     """A table that iterates over its columns, as those of polars and Dask do."""
 
@@ -108,11 +137,12 @@ def test_rows_with_fields_become_dicts(rows):
         ({10, 2}, [2, 10]), (frozenset("ba"), ["a", "b"]), (range(2), [0, 1]), (collections.deque([1]), [1]),
         (torch.tensor([[1, 2]]), [[1, 2]]), (torch.tensor(1), 1), (np.array(1), 1), (np.array([[0.5]]), [[0.5]]),
         (pd.Series([1]), [1]), (pa.array([1]), [1]), (array.array("i", [1]), [1]), ({"a": 1}.keys(), ["a"]),
-        (types.SimpleNamespace(**ROW), ROW), (np.bool_(True), True), (np.str_("a"), "a"),
+        (types.SimpleNamespace(**ROW), ROW), (types.SimpleNamespace(), {}), (pa.scalar(1), 1), (Reply(**ROW), ROW),
+        (collections.UserList([1]), [1]), (np.bool_(True), True), (np.str_("a"), "a"),
         ([Row(**ROW)], [ROW]), (pd.DataFrame([ROW]), [ROW]), ({np.int64(1): [pd.NA]}, {1: [None]}), (Color.RED, "red"),
         (datetime.date(2020, 1, 2), "2020-01-02"), (decimal.Decimal("1.50"), "1.50"), (Path("a/b"), "a/b"),
         (np.array(["2020-01-02"], "datetime64[ns]"), ["2020-01-02 00:00:00"]), (b"a", "a"), (float("nan"), None),
-        (np.ma.array([1, 2], mask=[0, 1]), [1, None]), (sympy.Matrix([[1, 2]]), [["1", "2"]]),
+        (np.ma.array([1, 2], mask=[0, 1]), [1, None]), (OmegaConf.create({"a": [1]}), {"a": [1]}),
         (pydantic.RootModel[list[int]]([1]), [1]), (collections.UserString("ab"), "ab"),
         (pydantic.HttpUrl("https://example.com/a"), "https://example.com/a"),
         (uuid.UUID(int=0), "00000000-0000-0000-0000-000000000000"),
@@ -127,6 +157,7 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
     [
         ([ROW, object()], r"prompts\[1\] has the type object"),
         ([Problem()], r"prompts\[0\] has the type Problem"),
+        ([type("Printed", (), {"__str__": lambda self: repr(self)})()], "has the type Printed"),
         ([{"check": len}], r"prompts\[0\]\['check'\] has the type builtin_function"),
         ([{"answer": iter([1])}], "has the type list_iterator"),
         ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
@@ -148,6 +179,8 @@ def test_other_objects_are_rejected_with_their_place(rows, message):
         (Version("1.0rc1"), "1.0rc1"), (Mood.HAPPY, "happy"), (Ratio(3, 4), "3/4"), (Root(), "sqrt(2)"),
         (Share(5), "5%"), (1 + 2j, "(1+2j)"), (sympy.FiniteSet(1, 2), "{1, 2}"), (pd.Period("2020-01"), "2020-01"),
         (ipaddress.ip_network("10.0.0.0/8"), "10.0.0.0/8"), (np.timedelta64(1, "D"), "1 days 00:00:00"),
+        (sympy.Matrix([[1, 2]]), "Matrix([[1, 2]])"), (Bases("ACGT"), "ACGT"), (Tagged(), "<answer>4</answer>"),
+        (Call("Paris"), "get_weather(city='Paris')"),
     ],
 )  # fmt: skip
 def test_an_object_that_defines_its_text_becomes_that_text(value, text):
@@ -189,6 +222,8 @@ def test_a_message_can_have_an_object_beside_its_content(warnings):
     for content in (Document(), [{"type": "text", "text": Document()}]):
         with pytest.raises(TypeError, match="has the type Document"):
             listed([{"messages": [message | {"content": content}]}], "prompts", is_for_model)
+    with pytest.raises(TypeError, match=r"\['conversations'\]\[0\]\['value'\] has the type Problem"):
+        listed([{"conversations": [{"from": "human", "value": Problem()}]}], "prompts", is_for_model)
 
 
 @pytest.mark.parametrize("column", ["prompt", "Question", "tools", "System", "choices", "response"])

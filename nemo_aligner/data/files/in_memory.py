@@ -6,7 +6,7 @@ import functools
 import json
 import re
 from collections import UserString
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set, Sized
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -23,8 +23,11 @@ Fallback = Callable[[Any, Place], Any]
 
 _OF_JSON = (str, int, float, bool, type(None))
 _SCALARS = (str, bytes, int, float, np.number, np.bool_, np.datetime64)
-_GENERIC_TEXT = ("enum", "attr._make", "pydantic.main")  # the modules whose `__str__` lists names or fields
+_GENERIC_TEXT = ("enum", "pydantic.main", "pydantic.v1.utils")  # the modules whose `__str__` lists names or fields
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+_IN_ANGLE_BRACKETS = re.compile(r"<(?!.*(?:</|/>)).*>", re.DOTALL)  # but not XML
+_CALL = re.compile(r"(?:[\w.<>]*\.)?(?P<name>\w+)\((?P<keyword>\w+=)?.*\)", re.DOTALL)
+_CONTENT_KEYS = ("content", "value")  # of a chat message
 
 
 def listed(values: Iterable, what: str, is_for_model: Callable[[str], bool] = lambda column: True) -> list:
@@ -65,19 +68,17 @@ def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
     """
     if type(value) in _OF_JSON:
         return value
-    if isinstance(value, UserString):
-        return value.data
+    if value is pd.NA or value is pd.NaT:
+        return None
+    if isinstance(value, UserString) or _is_formula(value) or _has_own_text(value):
+        return str(value)
     if getattr(type(value), "__pydantic_root_model__", False):
         return plain(value.root, place, fallback)
     if isinstance(value, enum.Enum):
-        return str(value) if _has_own_text(value) else plain(value.value, place, fallback)
-    if value is pd.NA or value is pd.NaT:
-        return None
+        return plain(value.value, place, fallback)
     if (fields := value if isinstance(value, Mapping) else _fields(value)) is not None:
-        if fields is not value and _has_own_text(value):
-            return str(value)
         return {_key(key, place, fallback): plain(item, (*place, key), fallback) for key, item in fields.items()}
-    if isinstance(value, _SCALARS) or _is_formula(value):
+    if isinstance(value, _SCALARS):
         try:
             return as_in_json(value)
         except UnicodeDecodeError:
@@ -91,9 +92,9 @@ def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
         if hasattr(type(value), method):
             return plain(getattr(value, method)(), place, fallback)
     if isinstance(value, Collection) and not isinstance(value, type) and not hasattr(value, "columns"):
-        items = [plain(item, place, fallback) for item in value]
+        items = [plain(item, (*place, index), fallback) for index, item in enumerate(value)]
         return sorted(items, key=_order) if isinstance(value, set | frozenset) else items
-    return str(value) if _has_own_text(value) else fallback(value, place)
+    return fallback(value, place)
 
 
 def _row(row: Any, place: Place, fallback: Fallback) -> Any:
@@ -106,7 +107,7 @@ def _row(row: Any, place: Place, fallback: Fallback) -> Any:
     columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
     if columns is None:
         return _cell(row, place, fallback)
-    return {str(name): _cell(value, (*place, name), fallback) for name, value in columns.items()}
+    return {str(name): _cell(value, (*place, str(name)), fallback) for name, value in columns.items()}
 
 
 def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
@@ -120,8 +121,9 @@ def _described(
     is_for_model: Callable[[str], bool], warned: set[tuple[str, bool]], value: Any, place: Place
 ) -> str | None:
     """Return an object's `repr`, or None if that is of no use to a reward; warn of each column that is not `warned`."""
-    keys = list(map(str, place[2:]))
-    if all(key == "content" or is_for_model(key) for key in keys[:1] + keys[-1:]):  # a message can have other keys
+    keys = [key for key in place[2:] if isinstance(key, str)]
+    is_read = [is_for_model(key) or (key in _CONTENT_KEYS and key != place[2]) for key in keys[:1] + keys[-1:]]
+    if all(is_read):  # the column and the innermost key, since a message can have keys that nothing reads
         _rejected(value, place)
     text = None if isinstance(value, bytes) or _ADDRESS.search(str(value)) else str(value)
     if (kind := (keys[0], text is None)) not in warned:
@@ -178,24 +180,26 @@ def _rows_of_table(table: Any) -> Iterable | None:
 
 
 def _has_own_text(value: object) -> bool:
-    """Return whether `str(value)` is the object's text, and not a description for debugging.
-
-    A description comes from `__repr__`, and has one of Python's two conventional forms: `<...>` or `ClassName(...)`.
-    """
+    """Return whether `str(value)` is the object's value, and not a description or a printed container."""
     kind = type(value)
-    if isinstance(value, (*_SCALARS, np.void)) or kind is SimpleNamespace:
+    is_array = (hasattr(kind, "shape") and hasattr(kind, "__len__")) or hasattr(kind, "as_py")
+    if isinstance(value, (dict, list, tuple, *_SCALARS)) or is_array or kind is SimpleNamespace:
         return False
-    if getattr(kind.__str__, "__globals__", {}).get("__name__") in _GENERIC_TEXT:
+    if getattr(kind.__str__, "__module__", None) in _GENERIC_TEXT:
         return False
-    if kind.__str__ not in (object.__str__, kind.__repr__):
-        return True
-    names = "|".join(re.escape(base.__name__) for base in kind.__mro__)
-    return not re.fullmatch(rf"<.*>|(?:\S*\.)?(?:{names})\(.*\)", str(value), re.DOTALL)
+    is_repr = kind.__str__ in (object.__str__, kind.__repr__)
+    if is_repr and isinstance(value, Collection):
+        return False
+    text = str(value)
+    if (call := _CALL.fullmatch(text)) and call["name"] in (base.__name__ for base in kind.__mro__):
+        return not (is_repr or call["keyword"])
+    is_container = isinstance(value, Sized) and text.startswith(("[", "{"))
+    return not (is_container or _IN_ANGLE_BRACKETS.fullmatch(text) or _ADDRESS.search(text))
 
 
 def _is_formula(value: object) -> bool:
-    """Return whether a value is from SymPy, whose sets and tuples are written as text, but not its matrices."""
-    return any(kind.__module__.startswith("sympy.") for kind in type(value).__mro__) and not hasattr(value, "tolist")
+    """Return whether a value is from SymPy, which reads the text of its sets and matrices back."""
+    return any(kind.__module__.startswith("sympy.") for kind in type(value).__mro__)
 
 
 def _are_columns(values: Mapping) -> bool:
