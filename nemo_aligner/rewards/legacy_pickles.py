@@ -6,12 +6,13 @@ end, where unpickling ignores it, and the function's digest has the form `<diges
 
 import hashlib
 import re
+from collections.abc import Mapping
 
 import cloudpickle
 
 _MARK = b"\n0.13.0 "
 _AT_END = re.compile(re.escape(_MARK) + rb"([0-9a-f]{64})")
-_BOTH = re.compile(r"([0-9a-f]{64})\+([0-9a-f]{16})")
+_BOTH = re.compile(r"([0-9a-f]{64})\+[0-9a-f]{16}")
 
 
 def ending_of_pickle(code: object) -> bytes:
@@ -31,11 +32,12 @@ def with_digest_in_0_13(digest: str, content: bytes) -> str:
     return f"{ending[1].decode() if ending else hashlib.sha256(content).hexdigest()}+{digest[:16]}"
 
 
-def without_digest_in_0_13(digest: str) -> str:
-    """Return a digest that matches nothing which 0.13.0 has saved."""
-    return _BOTH.sub(r"\2", digest)
-
-
 def as_in_0_13(identity: str) -> str:
     """Return a text with the digests of pickled functions, as 0.13.0 wrote it for the same functions."""
     return _BOTH.sub(r"\1", identity)
+
+
+def changed_settings(saved: Mapping[str, object], settings: Mapping[str, object]) -> list[str]:
+    """Return the names of the `settings` that differ from the `saved` ones, which 0.13.0 may have written."""
+    changed = [name for name, value in settings.items() if saved.get(name) != value]
+    return [name for name in changed if repr(saved.get(name)) != as_in_0_13(repr(settings[name]))]

@@ -42,19 +42,20 @@ def pickled(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("before", "now", "is_kept"),
+    ("before", "now", "sees", "is_kept"),
     [
-        (PLAIN, PLAIN, True), (WITH_TAG, WITH_TAG, True), (WITH_IMPORT, WITH_IMPORT, True),
-        (PLAIN, PLAIN.replace("len(each)", "-len(each)"), False),
-        (WITH_DOCSTRING, WITH_DOCSTRING, False),  # 0.13.0 passed it the reasoning
-        (WITH_MODULE, WITH_MODULE, False),  # 0.13.0 did not
+        (PLAIN, PLAIN, "auto", True), (WITH_TAG, WITH_TAG, "auto", True), (WITH_IMPORT, WITH_IMPORT, "auto", True),
+        (PLAIN, PLAIN.replace("len(each)", "-len(each)"), "auto", False),
+        # 0.13.0 passed the reasoning to the first of these, and not to the second. A resumed job keeps its choice.
+        (WITH_DOCSTRING, WITH_DOCSTRING, "auto", False), (WITH_DOCSTRING, WITH_DOCSTRING, "full", True),
+        (WITH_MODULE, WITH_MODULE, "auto", False), (WITH_MODULE, WITH_MODULE, "answer", True),
     ],
 )  # fmt: skip
-def test_scores_are_kept_for_the_same_reward(pickled, tmp_path, before, now, is_kept):
+def test_scores_are_kept_for_the_same_reward(pickled, tmp_path, before, now, sees, is_kept):
     target, digest = pickled(before)
     with contextlib.closing(Journal(tmp_path / "journal", [("reward", f"{target} {{}} {digest}")])) as journal:
         journal.add_scores([(0, 0, {"reward": 1.0})])
-    description = load_function(Source("reward", pickled(now)[0]), {}).description
+    description = load_function(Source("reward", pickled(now)[0]), {}, sees=sees).description
     assert len(list(Journal(journal.path, [("reward", description)]).read())) == is_kept
 
 

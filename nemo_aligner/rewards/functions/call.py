@@ -32,7 +32,6 @@ from nemo_aligner.rewards.functions.parameters import (
 )
 from nemo_aligner.rewards.functions.reasoning_view import Sees, TagMentions, chosen_view, declared_view
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.legacy_pickles import without_digest_in_0_13
 from nemo_aligner.rewards.texts import as_sent, with_reasoning
 from nemo_aligner.rewards.traits import Traits
 
@@ -71,8 +70,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         function, constants = _instance(source, function, constants), {}
     declared = declared_view(source, function)
     sees, mentions = chosen_view(sees, declared), TagMentions() if declared else find_mentions()
-    if source.content and not declared and mentions.in_code != find_mentions(as_in_0_13=True).in_code:
-        digest = without_digest_in_0_13(digest)  # that release passed it another part of each response
+    mentions_in_0_13 = find_mentions(as_in_0_13=True) if source.content and not declared else mentions
     if takes_sample_and_item(function) and (grader := _as_openai_grader(source, function, constants)):
         function, constants = grader, {}
     traits = function.traits if is_grader_class(type(function)) else Traits()
@@ -93,6 +91,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         sees=sees,
         declared=declared,
         mentions=mentions,
+        mentions_in_0_13=mentions_in_0_13,
         is_environment_reward=function is environment_reward,
         environment_attributes=attributes_used(function) if reads_environments else None,
     )

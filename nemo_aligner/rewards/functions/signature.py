@@ -1,7 +1,7 @@
 """Records what is decided about a reward function when it is loaded: its identity, its arguments and what it sees."""
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.original_columns import user_columns
@@ -24,6 +24,7 @@ class Signature:
         sees: the value of --reward-sees, or else the declared view.
         declared: the view that the function's `reward_sees` declares, if it has that attribute.
         mentions: where its source mentions a reasoning tag, which decides `view` if `sees` is automatic.
+        mentions_in_0_13: the same, as that release found them in a pickle. Saved rewards imply their view by these.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         environment_attributes: the attributes and methods that it may use on the episodes' environments, which must
             then stay alive until it has returned; None if it does not read them.
@@ -41,6 +42,7 @@ class Signature:
     sees: Sees
     declared: Sees | None = None
     mentions: TagMentions
+    mentions_in_0_13: TagMentions
     is_environment_reward: bool
     environment_attributes: frozenset[str] | None
     optional_keys: set[str] = field(default_factory=set)
@@ -49,8 +51,8 @@ class Signature:
     @property
     def description(self) -> str:
         """The text that identifies saved rewards: the reward function, its constants, its code and what it sees."""
-        is_as_released = self.view == self._view("auto_0.5", REASONING in self.noted_keys)
-        suffix = "" if is_as_released else identity_suffix(self.view)
+        implied = replace(self, mentions=self.mentions_in_0_13)._view("auto_0.5", REASONING in self.noted_keys)
+        suffix = "" if self.view == implied else identity_suffix(self.view)
         return f"{self.identity} {self.code_digest}{' messages' if self.passes_messages else ''}{suffix}"
 
     @property
