@@ -85,3 +85,9 @@ def test_compound_quantity() -> None:
 def test_displayed_formula_can_end_with_a_unit(display: str, unit: str) -> None:
     formulas = (rf"{calculation} \text{{ {unit}}}" for calculation in ("60 - 40 = 20", "20 + 40 = 60"))
     assert rewards(MathAnswer, "20", *(f"She needs:\n{display.format(each)}" for each in formulas)) == [1, 0]
+
+
+def test_displayed_value_is_not_read_as_a_statement() -> None:
+    value = "\n$$\n42 \\text{ m}\n$$\n"
+    assert rewards(MathAnswer, "42", f"The answer is not{value}", f"Is it{value}?") == [0, 0]
+    assert rewards(ExactMatch, "Paris", "The capital is\n$$\n\\text{Paris}\n$$") == [1]
