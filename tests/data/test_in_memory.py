@@ -99,6 +99,15 @@ class Call:
         return f"get_weather(city={self.city!r})"
 
 
+class Polynomial(collections.UserList):
+    def __repr__(self):
+        return "x^2 + 2"
+
+
+def printing(text):
+    return type("Printed", (), {"__str__": lambda self: text})()
+
+
 class Tagged:
     def __repr__(self):
         return "<answer>4</answer>"
@@ -158,9 +167,10 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
         ([ROW, object()], r"prompts\[1\] has the type object"),
         ([Problem()], r"prompts\[0\] has the type Problem"),
         ([type("Printed", (), {"__str__": lambda self: repr(self)})()], "has the type Printed"),
+        ([printing("<Printed id=1>")], "has the type Printed"),
         ([{"check": len}], r"prompts\[0\]\['check'\] has the type builtin_function"),
         ([{"answer": iter([1])}], "has the type list_iterator"),
-        ([{"answer": {(1, 2): 3}}], r"has the key \(1, 2\)"),
+        ([{"answer": {(1, 2): 3}}], "has a key such as a tuple"),
         (pa.Table.from_pylist([ROW]).to_reader(), "is a table, not a row"),
         ([{"answer": Document()}], "has the type Document"),
         ([{"answer": {"bytes": b"\x89PNG"}}], r"\['bytes'\] has bytes that are not UTF-8"),
@@ -180,7 +190,8 @@ def test_other_objects_are_rejected_with_their_place(rows, message):
         (Share(5), "5%"), (1 + 2j, "(1+2j)"), (sympy.FiniteSet(1, 2), "{1, 2}"), (pd.Period("2020-01"), "2020-01"),
         (ipaddress.ip_network("10.0.0.0/8"), "10.0.0.0/8"), (np.timedelta64(1, "D"), "1 days 00:00:00"),
         (sympy.Matrix([[1, 2]]), "Matrix([[1, 2]])"), (Bases("ACGT"), "ACGT"), (Tagged(), "<answer>4</answer>"),
-        (Call("Paris"), "get_weather(city='Paris')"),
+        (Call("Paris"), "get_weather(city='Paris')"), (Polynomial([1, 0, 2]), "x^2 + 2"),
+        *((printing(text), text) for text in ("<|user|>hi<|assistant|>", "Why a segfault at 0x7ffe10?")),
     ],
 )  # fmt: skip
 def test_an_object_that_defines_its_text_becomes_that_text(value, text):
@@ -197,7 +208,8 @@ def test_a_generated_text_does_not_replace_the_fields():
 
 @pytest.fixture
 def warnings(monkeypatch):
-    monkeypatch.setattr(log, "warning", (messages := []).append)
+    messages = []
+    monkeypatch.setattr(log, "warning", lambda message, **_: messages.append(message))
     return messages
 
 
@@ -213,6 +225,16 @@ def test_an_object_without_a_text_becomes_null_and_leaves_its_neighbours(column,
 def test_a_reward_gets_a_description_as_text_with_a_warning(warnings):
     assert listed([{"answer": Problem()}], "prompts", is_for_model) == [{"answer": repr(Problem())}]
     assert ['their printed text, such as "Problem(' in each for each in warnings] == [True]
+
+
+def test_a_row_that_defines_its_text_is_that_text_with_a_warning(warnings):
+    assert listed([Ratio(3, 4), Ratio(1, 2)], "prompts", is_for_model) == ["3/4", "1/2"]
+    assert ["each Ratio is passed as the text" in each for each in warnings] == [True]
+
+
+def test_a_column_with_tuples_as_keys_does_not_stop_a_job(warnings):
+    assert listed([{"edges": {(0, 1): 2}}], "prompts", is_for_model) == [{"edges": "{(0, 1): 2}"}]
+    assert ["has a key such as a tuple" in each for each in warnings] == [True]
 
 
 def test_a_message_can_have_an_object_beside_its_content(warnings):

@@ -4,9 +4,7 @@ import dataclasses
 import enum
 import functools
 import json
-import re
-from collections import UserString
-from collections.abc import Callable, Collection, Iterable, Mapping, Set, Sized
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -14,7 +12,8 @@ import numpy as np
 import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
-from nemo_aligner.log import log
+from nemo_aligner.data.files.printed_text import SCALARS, has_address, has_own_text
+from nemo_aligner.log import log, warn_once
 
 # The place of a value: the name of the data, and then the row's index and the keys that lead to the value.
 Place = tuple[Any, ...]
@@ -22,11 +21,6 @@ Place = tuple[Any, ...]
 Fallback = Callable[[Any, Place], Any]
 
 _OF_JSON = (str, int, float, bool, type(None))
-_SCALARS = (str, bytes, int, float, np.number, np.bool_, np.datetime64)
-_GENERIC_TEXT = ("enum", "pydantic.main", "pydantic.v1.utils")  # the modules whose `__str__` lists names or fields
-_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_IN_ANGLE_BRACKETS = re.compile(r"<(?!.*(?:</|/>)).*>", re.DOTALL)  # but not XML
-_CALL = re.compile(r"(?:[\w.<>]*\.)?(?P<name>\w+)\((?P<keyword>\w+=)?.*\)", re.DOTALL)
 _CONTENT_KEYS = ("content", "value")  # of a chat message
 
 
@@ -64,21 +58,24 @@ def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
     """Return a value as JSON has it: a container as a list or a dict, an enum as its value, a date as its text.
 
     Raises:
-        TypeError: naming `place`, for a key that is a container. The default `fallback` raises it too.
+        TypeError: naming `place`, for an object that has no such form, unless another `fallback` replaces it.
     """
     if type(value) in _OF_JSON:
         return value
     if value is pd.NA or value is pd.NaT:
         return None
-    if isinstance(value, UserString) or _is_formula(value) or _has_own_text(value):
+    if has_own_text(value):
         return str(value)
     if getattr(type(value), "__pydantic_root_model__", False):
         return plain(value.root, place, fallback)
     if isinstance(value, enum.Enum):
         return plain(value.value, place, fallback)
     if (fields := value if isinstance(value, Mapping) else _fields(value)) is not None:
-        return {_key(key, place, fallback): plain(item, (*place, key), fallback) for key, item in fields.items()}
-    if isinstance(value, _SCALARS):
+        keys = [plain(key, place, fallback) for key in fields]
+        if any(isinstance(key, list | dict) for key in keys):
+            return fallback(value, place)
+        return {key: plain(item, (*place, key), fallback) for key, item in zip(keys, fields.values(), strict=True)}
+    if isinstance(value, SCALARS):
         try:
             return as_in_json(value)
         except UnicodeDecodeError:
@@ -105,6 +102,12 @@ def _row(row: Any, place: Place, fallback: Fallback) -> Any:
         row = row._asdict()
     has_keys = hasattr(type(row), "keys") and hasattr(type(row), "__getitem__")  # such as a Series or a database's row
     columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
+    if columns is not None and not has_keys and has_own_text(row):
+        warn_once(
+            f"{place[0]}: each {type(row).__name__} is passed as the text that its class defines; to use its fields "
+            "as columns, convert it to a dict"
+        )
+        return str(row)
     if columns is None:
         return _cell(row, place, fallback)
     return {str(name): _cell(value, (*place, str(name)), fallback) for name, value in columns.items()}
@@ -122,10 +125,11 @@ def _described(
 ) -> str | None:
     """Return an object's `repr`, or None if that is of no use to a reward; warn of each column that is not `warned`."""
     keys = [key for key in place[2:] if isinstance(key, str)]
-    is_read = [is_for_model(key) or (key in _CONTENT_KEYS and key != place[2]) for key in keys[:1] + keys[-1:]]
-    if all(is_read):  # the column and the innermost key, since a message can have keys that nothing reads
+    is_in_column = len(place) > 2 and isinstance(place[2], str)  # otherwise the row itself is a prompt or a chat
+    is_key_read = not keys or keys[-1] in _CONTENT_KEYS or is_for_model(keys[-1])  # a message can have other keys
+    if is_key_read and (not is_in_column or is_for_model(keys[0])):
         _rejected(value, place)
-    text = None if isinstance(value, bytes) or _ADDRESS.search(str(value)) else str(value)
+    text = None if isinstance(value, bytes) or has_address(str(value)) else str(value)
     if (kind := (keys[0], text is None)) not in warned:
         warned.add(kind)
         result = "None" if text is None else f"their printed text, such as {text!r:.60}"
@@ -136,6 +140,8 @@ def _described(
 def _problem(value: object, place: Place) -> str:
     if isinstance(value, bytes):
         return f"{_as_code(place)} has bytes that are not UTF-8; to use them, convert them to a text"
+    if isinstance(value, Mapping):
+        return f"{_as_code(place)} has a key such as a tuple, which a data file cannot hold; use texts as keys"
     return (
         f"{_as_code(place)} has the type {type(value).__name__}, which a data file cannot hold; to use it, convert it "
         "to a text, a number, a list or a dict"
@@ -149,12 +155,6 @@ def _as_code(place: Place) -> str:
 def _order(item: Any) -> tuple[int, Any]:
     """Return a sort key for a set's items, whose own order differs between processes."""
     return (0, item) if isinstance(item, int | float) else (1, item if isinstance(item, str) else json.dumps(item))
-
-
-def _key(key: Any, place: Place, fallback: Fallback) -> Any:
-    if isinstance(converted := plain(key, place, fallback), list | dict):
-        raise TypeError(f"{_as_code(place)} has the key {key!r:.60}, which a data file cannot hold; use texts as keys")
-    return converted
 
 
 def _fields(value: Any) -> Mapping[str, Any] | None:
@@ -177,29 +177,6 @@ def _rows_of_table(table: Any) -> Iterable | None:
         return table.to_dict("records")
     methods = ("to_dicts", "to_pylist") if hasattr(type(table), "columns") else ()
     return next((getattr(table, method)() for method in methods if hasattr(table, method)), None)
-
-
-def _has_own_text(value: object) -> bool:
-    """Return whether `str(value)` is the object's value, and not a description or a printed container."""
-    kind = type(value)
-    is_array = (hasattr(kind, "shape") and hasattr(kind, "__len__")) or hasattr(kind, "as_py")
-    if isinstance(value, (dict, list, tuple, *_SCALARS)) or is_array or kind is SimpleNamespace:
-        return False
-    if getattr(kind.__str__, "__module__", None) in _GENERIC_TEXT:
-        return False
-    is_repr = kind.__str__ in (object.__str__, kind.__repr__)
-    if is_repr and isinstance(value, Collection):
-        return False
-    text = str(value)
-    if (call := _CALL.fullmatch(text)) and call["name"] in (base.__name__ for base in kind.__mro__):
-        return not (is_repr or call["keyword"])
-    is_container = isinstance(value, Sized) and text.startswith(("[", "{"))
-    return not (is_container or _IN_ANGLE_BRACKETS.fullmatch(text) or _ADDRESS.search(text))
-
-
-def _is_formula(value: object) -> bool:
-    """Return whether a value is from SymPy, which reads the text of its sets and matrices back."""
-    return any(kind.__module__.startswith("sympy.") for kind in type(value).__mro__)
 
 
 def _are_columns(values: Mapping) -> bool:
