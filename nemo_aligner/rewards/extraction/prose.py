@@ -23,9 +23,6 @@ _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  #
 JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
 _STEP_NUMBER = re.compile(r"^[ \t#*]*(?:step \d+\b[.:]?|\d{1,2}[.)](?= .*\w)|[-\u2022] )", re.IGNORECASE | re.MULTILINE)
-_DISPLAYED_EQUATION = re.compile(
-    r"^[ \t]*(?:\$\$|\\\[)[ \t\r]*\n(?=.*(?:=|\\approx) ?-?\d)(.*)\n[ \t]*(?:\$\$|\\\])", re.MULTILINE
-)
 _ABBREVIATION = r"(?<!\b[A-Z]\.)(?<!\.[a-z]\.)(?<!\b(?:Mr|Ms|Dr|St|Mt|Jr|vs)\.)(?<!\bMrs\.)"
 _SENTENCE_END = re.compile(rf"\n|(?<=[.!?]){_ABBREVIATION} +(?!=)|(?<=[A-Z]\.) (?=(?:The|It|This|So|Or|If|Wait|Hmm)\b)")
 
@@ -107,13 +104,8 @@ def first_sentence(text: str) -> str:
 
 
 def sentences(text: str) -> list[str]:
-    """Split a response into sentences, without step numbers and bullets.
-
-    A displayed equation keeps its delimiters, also if they have lines of their own. A displayed value does not, as it
-    only completes the line before it, which may deny it.
-    """
-    text = _DISPLAYED_EQUATION.sub(lambda equation: f"$${equation[1].strip()}$$", text[-_MAX_CHARACTERS:])
-    text = _STEP_NUMBER.sub("", with_plain_punctuation(text))
+    """Split a response into sentences, without step numbers and bullets."""
+    text = _STEP_NUMBER.sub("", with_plain_punctuation(text[-_MAX_CHARACTERS:]))
     return [sentence.strip() for sentence in _SENTENCE_END.split(text) if sentence.strip()]
 
 

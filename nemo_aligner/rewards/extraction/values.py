@@ -17,6 +17,7 @@ _LATEX = re.compile(
     r"\$\$(.{1,500}?)\$\$|\$(?=\S)([^$\n]{1,500})(?<=\S)\$(?!\d)|\\\((.{1,500}?)\\\)|\\\[(.{1,500}?)\\\]", re.DOTALL
 )
 _TEXT = re.compile(r"\\(?:text|mathrm|textbf|mathbf|textit)\s?\{([^{}]*)\}(?:\^\{?[23]\}?)?")
+_SPACED_TEXT = re.compile(r"\\text\{( [^{}]*)\}")
 _UNIT_WITH_POWER = re.compile(r"(\\(?:text|mathrm)\s?\{[^{}]*)\}\^(?:([23])|\{([23])\})")
 _SPACE = re.compile(r"(?<!\\)\\(?:[,;:! ]|q?quad(?![a-z]))")
 _DELIMITER = re.compile(
@@ -210,6 +211,8 @@ def formulas(text: str, unit: str | None = None) -> list[str]:
         unit: the reference answer's unit, which is also recognized in several words, such as "miles per hour".
     """
     text = _LATEX.sub(_as_words, _PERCENT.sub("%", _MINUS.sub("-", text)))
+    if _RESULT.search(text):  # a displayed equation is a sentence without its delimiters, which have their own lines
+        text = _SPACED_TEXT.sub(r"\1", text)
     text = _SPACED_NUMBER.sub(lambda number: number[0].replace(" ", ""), _DELIMITER.sub("", text))
     found, parts = [], []
     words = text.split()

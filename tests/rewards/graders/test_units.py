@@ -91,3 +91,15 @@ def test_displayed_value_is_not_read_as_a_statement() -> None:
     value = "\n$$\n42 \\text{ m}\n$$\n"
     assert rewards(MathAnswer, "42", f"The answer is not{value}", f"Is it{value}?") == [0, 0]
     assert rewards(ExactMatch, "Paris", "The capital is\n$$\n\\text{Paris}\n$$") == [1]
+
+
+@pytest.mark.parametrize(
+    "reference, equation, reward",
+    [
+        ("60", r"v = \frac{180\,\text{km}}{3\,\text{h}} = 60\,\text{km/h}", 1),
+        ("2, 3", r"x_1 = 2, \quad x_2 = 3", 1),
+        ("3", r"x_1 = 2, \quad x_2 = 3", 0),
+    ],
+)
+def test_other_displayed_equations(reference: str, equation: str, reward: int) -> None:
+    assert rewards(MathAnswer, reference, f"We get:\n\n$$\n{equation}\n$$") == [reward]
