@@ -14,6 +14,7 @@ import uuid
 from pathlib import Path
 
 import attrs
+import datasets
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -168,6 +169,7 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
         ([Problem()], r"prompts\[0\] has the type Problem"),
         ([type("Printed", (), {"__str__": lambda self: repr(self)})()], "has the type Printed"),
         ([printing("<Printed id=1>")], "has the type Printed"),
+        ([printing("{'question': 'a?', 'answer': 1}")], "has the type Printed"),
         ([{"check": len}], r"prompts\[0\]\['check'\] has the type builtin_function"),
         ([{"answer": iter([1])}], "has the type list_iterator"),
         ([{"answer": {(1, 2): 3}}], "has a key such as a tuple"),
@@ -235,6 +237,19 @@ def test_a_row_that_defines_its_text_is_that_text_with_a_warning(warnings):
 def test_a_column_with_tuples_as_keys_does_not_stop_a_job(warnings):
     assert listed([{"edges": {(0, 1): 2}}], "prompts", is_for_model) == [{"edges": "{(0, 1): 2}"}]
     assert ["has a key such as a tuple" in each for each in warnings] == [True]
+
+
+def test_an_object_whose_fields_cannot_be_read_does_not_stop_a_job(warnings):
+    node = dataclasses.make_dataclass("Node", [("parent", object, dataclasses.field(init=False, repr=False))])
+    unset, cycle = node(), node()
+    cycle.parent = cycle
+    assert listed([{"tree": unset}, {"tree": cycle}], "prompts", is_for_model) == [{"tree": "Node()"}] * 2
+    assert len(warnings) == 1
+
+
+def test_a_column_of_a_dataset_stays_whole():
+    column = datasets.Dataset.from_dict({"a": list("abcdefg")})["a"]
+    assert listed([{"answer": column}], "prompts") == [{"answer": list("abcdefg")}]
 
 
 def test_a_message_can_have_an_object_beside_its_content(warnings):

@@ -117,7 +117,12 @@ def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
     """Return a cell as JSON has it. A NaN is a missing value here, as in pandas."""
     if type(value) in _OF_JSON:
         return value if value == value else None
-    return None if pd.api.types.is_scalar(value) and pd.isna(value) else plain(value, place, fallback)
+    try:
+        return None if pd.api.types.is_scalar(value) and pd.isna(value) else plain(value, place, fallback)
+    except TypeError:
+        raise
+    except Exception:  # reading an object can raise anything, as for a field that is not set or a cycle
+        return fallback(value, place)
 
 
 def _described(
@@ -140,7 +145,7 @@ def _described(
 def _problem(value: object, place: Place) -> str:
     if isinstance(value, bytes):
         return f"{_as_code(place)} has bytes that are not UTF-8; to use them, convert them to a text"
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping) and not all(isinstance(key, _OF_JSON) for key in value):
         return f"{_as_code(place)} has a key such as a tuple, which a data file cannot hold; use texts as keys"
     return (
         f"{_as_code(place)} has the type {type(value).__name__}, which a data file cannot hold; to use it, convert it "

@@ -40,11 +40,11 @@ def _is_description(value: object, text: str) -> bool:
     """Return whether `text` describes the object. A text from `__str__` must show that more clearly than a `repr`."""
     kind = type(value)
     is_repr, names = kind.__str__ in (object.__str__, kind.__repr__), [base.__name__ for base in kind.__mro__]
-    if has_address(text) or (isinstance(value, Sized) and text.startswith(("[", "{"))):
+    if has_address(text) or text.startswith(("[", "{") if isinstance(value, Sized) else "{'"):  # "{'" of `vars(self)`
         return True
     if is_repr and isinstance(value, Collection) and text.endswith(")"):  # such as (1, 2) and pvector([1, 2])
         return True
     if call := _CALL.fullmatch(text):
-        return call["name"] in names and (is_repr or call["keyword"] is not None)
+        return call["name"] in names and (is_repr or isinstance(value, Sized) or call["keyword"] is not None)
     brackets = _IN_ANGLE_BRACKETS.fullmatch(text)
     return brackets is not None and (is_repr or brackets["name"] in names)
