@@ -128,7 +128,11 @@ def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
 def _described(
     is_for_model: Callable[[str], bool], warned: set[tuple[str, bool]], value: Any, place: Place
 ) -> str | None:
-    """Return an object's `repr`, or None if that is of no use to a reward; warn of each column that is not `warned`."""
+    """Return an object's `repr`, or None if that is of no use to a reward. Warn once per column, as `warned` records.
+
+    Raises:
+        TypeError: if the model may read or learn the value at this place.
+    """
     keys = [key for key in place[2:] if isinstance(key, str)]
     is_in_column = len(place) > 2 and isinstance(place[2], str)  # otherwise the row itself is a prompt or a chat
     is_key_read = not keys or keys[-1] in _CONTENT_KEYS or is_for_model(keys[-1])  # a message can have other keys

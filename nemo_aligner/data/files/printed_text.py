@@ -40,7 +40,9 @@ def _is_description(value: object, text: str) -> bool:
     """Return whether `text` describes the object. A text from `__str__` must show that more clearly than a `repr`."""
     kind = type(value)
     is_repr, names = kind.__str__ in (object.__str__, kind.__repr__), [base.__name__ for base in kind.__mro__]
-    if has_address(text) or text.startswith(("[", "{") if isinstance(value, Sized) else "{'"):  # "{'" of `vars(self)`
+    prints_items = isinstance(value, Sized) and text.startswith(("[", "{"))
+    prints_attributes = text.startswith("{'")  # as `str(vars(self))` does
+    if has_address(text) or prints_items or prints_attributes:
         return True
     if is_repr and isinstance(value, Collection) and text.endswith(")"):  # such as (1, 2) and pvector([1, 2])
         return True
