@@ -20,7 +20,7 @@ from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.legacy_identity import earlier_identities, identity_in_0_4
-from nemo_aligner.rewards.legacy_pickles import changed_settings
+from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key
 from nemo_aligner.sampling.legacy_rollouts import read_legacy
@@ -170,7 +170,7 @@ class UnscoredRollouts:
                 f"{path} could not be read ({type(error).__name__}); move it away to generate its rollouts again"
             ) from None
         earlier = _as_json_values(made_with)
-        changed = changed_settings(earlier, self.made_with)
+        changed = changed_keys(earlier, self.made_with)
         before, now = repr(earlier.get("reward")), repr(self.made_with.get("reward"))
         if is_legacy:
             is_same = before == identity_in_0_4(now, "full") and self._sees_reasoning

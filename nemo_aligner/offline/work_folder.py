@@ -20,7 +20,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
 from nemo_aligner.offline.legacy_jobs import job_today
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.legacy_pickles import changed_settings
+from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line
@@ -52,7 +52,7 @@ class WorkFolder:
         if not self.has_responses:
             return
         earlier, settings = self.sampled_with(), json.loads(json.dumps(settings))
-        for name in changed_settings(earlier, settings):
+        for name in changed_keys(earlier, settings):
             raise ConfigError(
                 f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
                 f"{settings[name]}); restore it, give another --output, or delete that folder to start over"

@@ -35,7 +35,7 @@ from nemo_aligner.report.run_files import PAGE, VALIDATIONS, read_rollouts
 from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rewards.find_function import Revision
-from nemo_aligner.rewards.legacy_pickles import as_in_0_13
+from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.rewards.names import short_name
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
@@ -162,10 +162,11 @@ class StoredRun:
             ConfigError: if a Python program has changed a function of a run that has no step left.
         """
         before, now = earlier.get(_REVISIONS, {}), inputs.get(_REVISIONS, {})
-        for name, value in json.loads(json.dumps(inputs)).items():
+        inputs = json.loads(json.dumps(inputs))
+        changed = changed_keys({**inputs, **earlier}, inputs)
+        for name in inputs:
             has_revisions = name in before and name in now
-            is_same = earlier.get(name, value) in (value, as_in_0_13(str(value)))
-            is_changed = _is_revised(before[name], now[name]) if has_revisions else not is_same
+            is_changed = _is_revised(before[name], now[name]) if has_revisions else name in changed
             if name == _REVISIONS or not is_changed:
                 continue
             if self._has_ended and has_revisions:

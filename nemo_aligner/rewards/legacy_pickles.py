@@ -37,7 +37,7 @@ def as_in_0_13(identity: str) -> str:
     return _BOTH.sub(r"\1", identity)
 
 
-def changed_settings(saved: Mapping[str, object], settings: Mapping[str, object]) -> list[str]:
+def changed_keys(saved: Mapping[str, object], settings: Mapping[str, object]) -> list[str]:
     """Return the names of the `settings` that differ from the `saved` ones, which 0.13.0 may have written."""
     changed = [name for name, value in settings.items() if saved.get(name) != value]
     return [name for name in changed if repr(saved.get(name)) != as_in_0_13(repr(settings[name]))]

@@ -13,6 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.work_folder import JOB, WorkFolder
 from nemo_aligner.rewards.find_function import Source, digest_of_files, find_function
 from nemo_aligner.rewards.functions.call import load_function
+from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.sampling.journal import Journal
 from nemo_aligner.stored_files import write_record
 
@@ -71,3 +72,24 @@ def test_a_job_continues_only_with_the_same_tools(pickled, tmp_path):
     work.check(settings(PLAIN))
     with pytest.raises(ConfigError, match="a different environment"):
         work.check(settings(WITH_TAG))
+
+
+def tools(digest: str, target: str = "out_from_python/tools_1_add.pickle:add", max_turns: int = 8) -> dict:
+    return {"environment": [f"{target} {digest}", max_turns]}
+
+
+IN_0_13, TODAY = "a" * 64, f"{'a' * 64}+{'b' * 16}"
+
+
+@pytest.mark.parametrize(
+    ("saved", "now", "changed"),
+    [
+        (tools(IN_0_13), tools(TODAY), []),
+        (tools(TODAY), tools(TODAY.replace("b", "c")), ["environment"]),  # a module that the tool uses was edited
+        (tools(IN_0_13), tools(TODAY, max_turns=2), ["environment"]),
+        (tools(IN_0_13), tools(TODAY, "out_from_python/tools_1_sub.pickle:sub"), ["environment"]),
+        (tools(IN_0_13, "tools.py:add"), tools("b" * 64, "tools.py:add"), ["environment"]),
+    ],
+)
+def test_other_changes_to_the_tools_are_detected(saved, now, changed):
+    assert changed_keys(saved, now) == changed

@@ -102,14 +102,14 @@ def _row(row: Any, place: Place, fallback: Fallback) -> Any:
         row = row._asdict()
     has_keys = hasattr(type(row), "keys") and hasattr(type(row), "__getitem__")  # such as a Series or a database's row
     columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
-    if columns is not None and not has_keys and has_own_text(row):
+    if columns is None:
+        return _cell(row, place, fallback)
+    if not has_keys and has_own_text(row):
         warn_once(
             f"{place[0]}: each {type(row).__name__} is passed as the text that its class defines; to use its fields "
             "as columns, convert it to a dict"
         )
         return str(row)
-    if columns is None:
-        return _cell(row, place, fallback)
     return {str(name): _cell(value, (*place, str(name)), fallback) for name, value in columns.items()}
 
 
@@ -138,7 +138,7 @@ def _described(
     is_key_read = not keys or keys[-1] in _CONTENT_KEYS or is_for_model(keys[-1])  # a message can have other keys
     if is_key_read and (not is_in_column or is_for_model(keys[0])):
         _rejected(value, place)
-    text = None if isinstance(value, bytes) or has_address(str(value)) else str(value)
+    text = None if isinstance(value, bytes) or has_address(printed := str(value)) else printed
     if (kind := (keys[0], text is None)) not in warned:
         warned.add(kind)
         result = "None" if text is None else f"their printed text, such as {text!r:.60}"
