@@ -19,18 +19,25 @@ from typing import Any
 from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.data.files.in_memory import listed
+from nemo_aligner.data.files.legacy_rows import listed_in_0_13
 from nemo_aligner.data.nlp.prompt_records import is_for_model
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
 
 
 class Inputs:
-    """The folder of a call's files. It is created and locked when the first one is written."""
+    """The folder of a call's files. It is created and locked when the first one is written.
 
-    def __init__(self, folder: Path, keyword: str):
+    Args:
+        is_resumed: the job's own folder exists.
+    """
+
+    def __init__(self, folder: Path, keyword: str, is_resumed: bool = False):
+        self._is_resumed = is_resumed
         self._folder, self._keyword, self._written = folder, keyword, list[Path]()
         self._created, self._replaced = list[Path](), dict[Path, Path]()  # the latter maps to the earlier version
         self._lock: int | None = None
@@ -70,10 +77,28 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        rows = [row if isinstance(row, dict) else {"prompt": row} for row in listed(data, keyword, is_for_model)]
-        if not rows:
+        if not (content := _as_json_lines(listed(data, keyword, is_for_model))):
             raise ConfigError(f"{keyword} has no rows")
-        return self._write_data(keyword, ".jsonl", b"".join(json.dumps(row).encode() + b"\n" for row in rows))
+        if self._is_resumed and not self._has_rows(keyword, content):
+            content = self._rows_of_0_13(keyword, data) or content
+        return self._write_data(keyword, ".jsonl", content)
+
+    def _has_rows(self, keyword: str, content: bytes) -> bool:
+        return (self._folder / _data_name(keyword, ".jsonl", content)).is_file()
+
+    def _rows_of_0_13(self, keyword: str, data: Any) -> bytes | None:
+        """Return the JSON Lines that 0.13.0 wrote for this data, with a warning, if the folder has them."""
+        try:
+            content = _as_json_lines(listed_in_0_13(data))
+        except (TypeError, ValueError):  # that release could not read this data
+            return None
+        if not self._has_rows(keyword, content):
+            return None
+        log.warning(
+            f"{keyword}: 0.13.0 began this run, and passed objects such as sets and dataclasses as their printed text. "
+            f"The run keeps those rows; to convert the objects, give another {self._keyword}"
+        )
+        return content
 
     def _reward_name(self, reward: Any) -> Any:
         """Return the name by which the command finds a reward, and record its attribute `reward_sees`."""
@@ -112,7 +137,7 @@ class Inputs:
             ) from error
 
     def _write_data(self, keyword: str, suffix: str, content: bytes) -> Path:
-        return self._write(f"{keyword}_{_digest(content)}{suffix}", content)
+        return self._write(_data_name(keyword, suffix, content), content)
 
     def _write(self, name: str, content: bytes) -> Path:
         if not self._written:
@@ -151,7 +176,15 @@ class Inputs:
 
 def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager[Inputs]:
     """Return a context with the `Inputs` of the job that writes to `path`, which the caller has given as `keyword`."""
-    return contextlib.closing(Inputs(path.parent / f"{path.name}_from_python", keyword))
+    return contextlib.closing(Inputs(path.parent / f"{path.name}_from_python", keyword, path.is_dir()))
+
+
+def _as_json_lines(rows: list) -> bytes:
+    return b"".join(json.dumps(row if isinstance(row, dict) else {"prompt": row}).encode() + b"\n" for row in rows)
+
+
+def _data_name(keyword: str, suffix: str, content: bytes) -> str:
+    return f"{keyword}_{_digest(content)}{suffix}"
 
 
 def _digest(content: bytes) -> str:

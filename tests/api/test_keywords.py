@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import hashlib
 import inspect
 import json
 import pickle
@@ -27,6 +28,7 @@ from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import Source, find_function
 from nemo_aligner.rewards.functions.reasoning_view import TagMentions
 
@@ -193,6 +195,22 @@ def test_paths_are_expanded_and_results_survive_a_change_of_folder(monkeypatch, 
     assert (pickle.loads(stored).output, copy.copy(run).output) == (Path("trained"), tmp_path / "trained")
     assert [run.folder, run.output, rows.path] == [tmp_path / each for each in given]
     assert str(tmp_path / "trained") in repr(run) and list(rows.table["response"]) == ["a"]
+
+
+def test_only_a_resumed_run_keeps_the_rows_of_0_13(tmp_path, monkeypatch):
+    monkeypatch.setattr(log, "warning", (warnings := []).append)
+    content = b'{"prompt": "a", "tags": "{1}"}\n'
+    (old := tmp_path / f"run_from_python/prompts_{hashlib.sha256(content).hexdigest()[:8]}.jsonl").parent.mkdir()
+    old.write_bytes(content)
+
+    def written(tags):
+        with inputs_beside(tmp_path / "run", "run") as inputs:
+            return json.loads(inputs.data("prompts", [{"prompt": "a", "tags": tags}]).read_text())["tags"]
+
+    assert written({1}) == [1]
+    (tmp_path / "run").mkdir()
+    assert written({2}) == [2] and warnings == []
+    assert written({1}) == "{1}" and ["The run keeps those rows" in each for each in warnings] == [True]
 
 
 def test_a_template_can_be_text_and_a_pickle_is_private(inputs):
