@@ -11,15 +11,15 @@ import io
 import json
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
 from nemo_aligner.api.keywords import CODE, DATA
+from nemo_aligner.api.legacy_rows import LegacyRows, SavedData
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.files.legacy_rows import listed_in_0_13
 from nemo_aligner.data.nlp.prompt_records import is_for_model
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
@@ -33,12 +33,12 @@ class Inputs:
     """The folder of a call's files. It is created and locked when the first one is written.
 
     Args:
-        is_resumed: the job's own folder exists.
+        job: the run's folder or the job's output, which the caller has given as `keyword`.
     """
 
-    def __init__(self, folder: Path, keyword: str, is_resumed: bool = False):
-        self._is_resumed = is_resumed
-        self._folder, self._keyword, self._written = folder, keyword, list[Path]()
+    def __init__(self, job: Path, keyword: str):
+        self._job, self._folder = job, job.parent / f"{job.name}_from_python"
+        self._keyword, self._written = keyword, list[Path]()
         self._created, self._replaced = list[Path](), dict[Path, Path]()  # the latter maps to the earlier version
         self._lock: int | None = None
         self.codes: list[CodeType] = []  # of the pickled functions
@@ -77,28 +77,21 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        if not (content := _as_json_lines(listed(data, keyword, is_for_model))):
-            raise ConfigError(f"{keyword} has no rows")
-        if self._is_resumed and not self._has_rows(keyword, content):
-            content = self._rows_of_0_13(keyword, data) or content
-        return self._write_data(keyword, ".jsonl", content)
+        return self._write_data(keyword, ".jsonl", self._rows_to_write(keyword, data))
 
-    def _has_rows(self, keyword: str, content: bytes) -> bool:
-        return (self._folder / _data_name(keyword, ".jsonl", content)).is_file()
-
-    def _rows_of_0_13(self, keyword: str, data: Any) -> bytes | None:
-        """Return the JSON Lines that 0.13.0 wrote for this data, with a warning, if the folder has them."""
-        try:
-            content = _as_json_lines(listed_in_0_13(data))
-        except (TypeError, ValueError):  # that release could not read this data
-            return None
-        if not self._has_rows(keyword, content):
-            return None
+    def _rows_to_write(self, keyword: str, data: Iterable) -> bytes:
+        """Return the data as JSON Lines. If the saved work depends on the rows of 0.13.0, warn and return those."""
+        saved = SavedData(self._job, self._folder.glob(f"{keyword}_*.jsonl"))
+        if not saved.fingerprints:
+            return _as_json_lines(keyword, data)
+        legacy = LegacyRows(data)
+        if saved.has(content := _as_json_lines(keyword, legacy.data)) or not saved.has(old := legacy.json_lines()):
+            return content
         log.warning(
-            f"{keyword}: 0.13.0 began this run, and passed objects such as sets and dataclasses as their printed text. "
-            f"The run keeps those rows; to convert the objects, give another {self._keyword}"
+            f"{keyword}: 0.13.0 began this job, and passed objects such as sets and dataclasses as their printed text. "
+            f"The job keeps those rows; to convert the objects, give another {self._keyword}"
         )
-        return content
+        return old
 
     def _reward_name(self, reward: Any) -> Any:
         """Return the name by which the command finds a reward, and record its attribute `reward_sees`."""
@@ -137,7 +130,7 @@ class Inputs:
             ) from error
 
     def _write_data(self, keyword: str, suffix: str, content: bytes) -> Path:
-        return self._write(_data_name(keyword, suffix, content), content)
+        return self._write(f"{keyword}_{_digest(content)}{suffix}", content)
 
     def _write(self, name: str, content: bytes) -> Path:
         if not self._written:
@@ -176,15 +169,13 @@ class Inputs:
 
 def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager[Inputs]:
     """Return a context with the `Inputs` of the job that writes to `path`, which the caller has given as `keyword`."""
-    return contextlib.closing(Inputs(path.parent / f"{path.name}_from_python", keyword, path.is_dir()))
+    return contextlib.closing(Inputs(path, keyword))
 
 
-def _as_json_lines(rows: list) -> bytes:
+def _as_json_lines(keyword: str, data: Iterable) -> bytes:
+    if not (rows := listed(data, keyword, is_for_model)):
+        raise ConfigError(f"{keyword} has no rows")
     return b"".join(json.dumps(row if isinstance(row, dict) else {"prompt": row}).encode() + b"\n" for row in rows)
-
-
-def _data_name(keyword: str, suffix: str, content: bytes) -> str:
-    return f"{keyword}_{_digest(content)}{suffix}"
 
 
 def _digest(content: bytes) -> str:

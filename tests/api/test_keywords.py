@@ -9,6 +9,7 @@ import json
 import pickle
 import runpy
 import shutil
+import zlib
 from pathlib import Path
 
 import datasets
@@ -210,7 +211,35 @@ def test_only_a_resumed_run_keeps_the_rows_of_0_13(tmp_path, monkeypatch):
     assert written({1}) == [1]
     (tmp_path / "run").mkdir()
     assert written({2}) == [2] and warnings == []
-    assert written({1}) == "{1}" and ["The run keeps those rows" in each for each in warnings] == [True]
+    assert written({1}) == "{1}" and ["The job keeps those rows" in each for each in warnings] == [True]
+
+
+@pytest.mark.parametrize("record", ["out.partial/job.json", "out/partial/model/job.json"])
+@pytest.mark.parametrize("container", [list, iter])
+def test_an_unfinished_job_keeps_the_rows_of_0_13(tmp_path, monkeypatch, record, container):
+    monkeypatch.setattr(log, "warning", (warnings := []).append)
+    content = b'{"prompt": "a", "tags": "{1}"}\n'
+    (tmp_path / record).parent.mkdir(parents=True)
+    (tmp_path / record).write_text(json.dumps({"format": 1, "prompt file": [[len(content), zlib.crc32(content)]]}))
+
+    def written(output, tags):
+        with inputs_beside(tmp_path / output, "output") as inputs:
+            return json.loads(inputs.data("prompts", container([{"prompt": "a", "tags": tags}])).read_text())["tags"]
+
+    assert [written("other", {1}), written("out", {2}), written("out", "{1}")] == [[1], [2], "{1}"] and warnings == []
+    assert written("out", {1}) == "{1}" and ["give another output" in each for each in warnings] == [True]
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
+    old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'
+    if is_resumed:
+        (tmp_path / "out.partial").mkdir()
+        (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[len(old), zlib.crc32(old)]]}))
+    row = {"prompt": None, "tags": {1}}
+    with inputs_beside(tmp_path / "out", "output") as inputs:
+        written = inputs.data("prompts", (row.update(prompt=text) or row for text in "ab")).read_bytes()
+    assert written == (old if is_resumed else old.replace(b'"{1}"', b"[1]"))
 
 
 def test_a_template_can_be_text_and_a_pickle_is_private(inputs):

@@ -33,7 +33,7 @@ def pickled(tmp_path, monkeypatch):
     def define(program: str) -> tuple[str, str]:
         exec(program, variables := {"__name__": "__main__"})
         digest = hashlib.sha256(cloudpickle.dumps(variables["reward"])).hexdigest()
-        with contextlib.closing(Inputs(tmp_path / "out_from_python", "output")) as inputs:
+        with contextlib.closing(Inputs(tmp_path / "out", "output")) as inputs:
             target = inputs.as_names({"reward": variables["reward"]})["reward"]
             inputs.keep()
         return target, digest

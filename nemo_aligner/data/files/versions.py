@@ -18,7 +18,7 @@ class FileVersion:
     def __init__(self, path: str):
         self.path = path
         with open(path, "rb") as file:
-            self.status, self.checksum = status(file.fileno()), _checksum(file)
+            self.status, self.checksum = status(file.fileno()), checksum_of(file)
 
     def check(self) -> None:
         """Raises ConfigError if the file has changed. One that was touched, or replaced by an equal copy, has not."""
@@ -26,7 +26,7 @@ class FileVersion:
             return
         with open(self.path, "rb") as file:
             now = status(file.fileno())
-            if now[0] != self.status[0] or _checksum(file) != self.checksum:
+            if now[0] != self.status[0] or checksum_of(file) != self.checksum:
                 raise ConfigError(
                     f"{self.path}: the prompt file has changed since this run opened it; start the run again, and "
                     "leave its files as they are"
@@ -40,9 +40,9 @@ def status(file: str | int) -> tuple[int, int, int]:
     return found.st_size, found.st_mtime_ns, found.st_ino
 
 
-def _checksum(file: BinaryIO, num_pieces: int = 64, piece_bytes: int = 2**16) -> int:
-    """Checksum of pieces spread over a file; they cover all of it up to 4 MB."""
-    checksum, size = 0, os.stat(file.fileno()).st_size
+def checksum_of(file: BinaryIO, num_pieces: int = 64, piece_bytes: int = 2**16) -> int:
+    """Return a checksum of pieces spread over a file; they cover all of it up to 4 MB."""
+    checksum, size = 0, file.seek(0, os.SEEK_END)
     for start in range(0, size, max(piece_bytes, size // num_pieces)):
         file.seek(start)
         checksum = zlib.crc32(file.read(piece_bytes), checksum)

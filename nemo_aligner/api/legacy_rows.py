@@ -1,0 +1,71 @@
+"""Recognizes the rows with which 0.13.0 began a run or a job. That release converted some objects differently."""
+
+import io
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+
+from nemo_aligner.data.files.json_values import as_in_json
+from nemo_aligner.data.files.versions import FileVersion, checksum_of
+from nemo_aligner.stored_files import read_record
+
+
+class SavedData:
+    """The data files on which the saved work of a run, a `generate` job or an `evaluate` job depends.
+
+    Args:
+        job: the run's folder, or the job's output.
+        files: the data files that earlier calls have left. A run keeps its files; a job records only their checksums.
+    """
+
+    def __init__(self, job: Path, files: Iterable[Path]):
+        versions = [FileVersion(str(file)) for file in files] if job.is_dir() else []
+        self.fingerprints = [[version.status[0], version.checksum] for version in versions]
+        for record in (job.parent / f"{job.name}.partial/job.json", *job.glob("partial/*/job.json")):
+            self.fingerprints += read_record(record).get("prompt file", [])
+
+    def has(self, content: bytes) -> bool:
+        return [len(content), checksum_of(io.BytesIO(content))] in self.fingerprints
+
+
+class LegacyRows:
+    """Converts a program's data as 0.13.0 did: any object without a JSON form becomes its `str()`, even a container.
+
+    Attributes:
+        data: to be read in place of the given data, before `json_lines` is called. An iterator can be read only once,
+            and may reuse one dict for all rows, so its rows are converted as they pass.
+    """
+
+    def __init__(self, data: Iterable):
+        self._passed = list[bytes]()
+        self.data = self._recording(data) if isinstance(data, Iterator) else data
+
+    def json_lines(self) -> bytes:
+        """Return the content of the file that 0.13.0 wrote for the data."""
+        rows = self.data
+        if isinstance(rows, Mapping):  # of columns
+            rows = [dict(zip(rows, row, strict=False)) for row in zip(*rows.values(), strict=False)]
+        elif isinstance(rows, pd.DataFrame):
+            rows = rows.to_dict("records")
+        return b"".join([*self._passed, *map(_line, rows if isinstance(rows, Iterable) else ())])
+
+    def _recording(self, rows: Iterator) -> Iterator:
+        for row in rows:
+            self._passed.append(_line(row))
+            yield row
+
+
+def _line(row: Any) -> bytes:
+    """Return a row's line in the file; a blank one if 0.13.0 could not convert the row, and so wrote no file."""
+    try:
+        columns = row.items() if isinstance(row, dict | pd.Series) else [("prompt", row)]
+        return json.dumps({str(key): _cell(value) for key, value in columns}).encode() + b"\n"
+    except Exception:  # printing an object can raise anything
+        return b"\n"
+
+
+def _cell(value: Any) -> Any:
+    return None if pd.api.types.is_scalar(value) and pd.isna(value) else as_in_json(value)
