@@ -269,6 +269,32 @@ def test_the_model_never_gets_a_description(column):
         listed([ROW | {column: [len]}], "prompts", is_for_model)
 
 
+@pytest.mark.parametrize(
+    ("prompt", "column", "is_read"),
+    [
+        ({"question": "a?"}, "context", True),
+        ({"instruction": "a?"}, "Input", True),
+        ({"prompt": "a?"}, "input", True),
+        ({"prompt": "a?"}, "query", True),
+        ({"text": ""}, "question", True),
+        ({"id": 1}, "body", True),
+        ({"question": "a?"}, "input", False),
+        ({"question": "a?"}, "query", False),
+        ({"question": "a?"}, "gold", False),
+        ({"text": "a?"}, "context", False),
+        ({"prompt": "a?", "completion": "b"}, "context", False),
+        *(({"messages": [{"role": "user", "content": "a?"}]}, x, False) for x in ("input", "choices", "history", "a")),
+    ],
+)
+def test_an_object_is_rejected_only_if_its_column_joins_the_prompt(prompt, column, is_read, warnings):
+    rows = [prompt | {column: object()}]
+    if is_read:
+        with pytest.raises(TypeError, match=f"{column}'. has the type object"):
+            listed(rows, "prompts", is_for_model)
+    else:
+        assert listed(rows, "prompts", is_for_model) == [prompt | {column: None}] and len(warnings) == 1
+
+
 def test_the_rows_of_a_database_keep_their_names():
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.row_factory = sqlite3.Row

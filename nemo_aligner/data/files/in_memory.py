@@ -19,19 +19,21 @@ from nemo_aligner.log import log, warn_once
 Place = tuple[Any, ...]
 # Returns the value to use in place of an object that has neither a JSON form nor a text of its own.
 Fallback = Callable[[Any, Place], Any]
+# Returns whether the model may read or learn a column of a row, or, with None as the row, of any row.
+IsForModel = Callable[[str, dict | None], bool]
 
 _OF_JSON = (str, int, float, bool, type(None))
 _CONTENT_KEYS = ("content", "value")  # of a chat message
 
 
-def listed(values: Iterable, what: str, is_for_model: Callable[[str], bool] = lambda column: True) -> list:
+def listed(values: Iterable, what: str, is_for_model: IsForModel = lambda column, row: True) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
     An object with neither a JSON form nor a text of its own becomes its `repr`, with one warning per column. If that
     `repr` has a memory address, which differs in each process, the object becomes None.
 
     Args:
-        is_for_model: whether the model may read or learn a column's values, so that it must not have such objects.
+        is_for_model: selects the columns that must not have such objects.
 
     Raises:
         TypeError: naming `what`, for a single value, a dict of splits, or such an object that is for the model.
@@ -46,8 +48,8 @@ def listed(values: Iterable, what: str, is_for_model: Callable[[str], bool] = la
         if hasattr(type(values), "columns"):
             raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
         rows = plain(values, (what,)) if isinstance(values, Set) else values
-    fallback = functools.partial(_described, is_for_model, set[tuple[str, bool]]())
-    return [_row(row, (what, index), fallback) for index, row in enumerate(rows)]
+    describe = functools.partial(_described, set[tuple[str, bool]]())
+    return [_checked_row(row, (what, index), is_for_model, describe) for index, row in enumerate(rows)]
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
@@ -94,6 +96,24 @@ def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
     return fallback(value, place)
 
 
+def _checked_row(row: Any, place: Place, is_for_model: IsForModel, describe: Fallback) -> Any:
+    """Return a converted row. Raises TypeError if the model would read an object that `describe` must replace."""
+    objects = list[tuple[Any, Place]]()
+
+    def note(value: Any, where: Place) -> str:
+        objects.append((value, where))
+        return type(value).__name__
+
+    converted = _row(row, place, note)
+    for value, where in objects:
+        keys = [key for key in where[2:] if isinstance(key, str)]
+        is_in_column = len(where) > 2 and isinstance(where[2], str)  # otherwise the row itself is a prompt or a chat
+        is_key_read = not keys or keys[-1] in _CONTENT_KEYS or is_for_model(keys[-1], None)  # a message has others, too
+        if is_key_read and (not is_in_column or is_for_model(keys[0], converted)):
+            _rejected(value, where)
+    return _row(row, place, describe) if objects else converted
+
+
 def _row(row: Any, place: Place, fallback: Fallback) -> Any:
     """Return a row as a dict if it has named columns, and otherwise as a single value."""
     if type(row) is not dict and _rows_of_table(row) is not None:
@@ -125,21 +145,11 @@ def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
         return fallback(value, place)
 
 
-def _described(
-    is_for_model: Callable[[str], bool], warned: set[tuple[str, bool]], value: Any, place: Place
-) -> str | None:
-    """Return an object's `repr`, or None if that is of no use to a reward. Warn once per column, as `warned` records.
-
-    Raises:
-        TypeError: if the model may read or learn the value at this place.
-    """
-    keys = [key for key in place[2:] if isinstance(key, str)]
-    is_in_column = len(place) > 2 and isinstance(place[2], str)  # otherwise the row itself is a prompt or a chat
-    is_key_read = not keys or keys[-1] in _CONTENT_KEYS or is_for_model(keys[-1])  # a message can have other keys
-    if is_key_read and (not is_in_column or is_for_model(keys[0])):
-        _rejected(value, place)
+def _described(warned: set[tuple[str, bool]], value: Any, place: Place) -> str | None:
+    """Return an object's `repr`, or None if a reward has no use for it. Warn once per column, as `warned` records."""
+    column = next(key for key in place[2:] if isinstance(key, str))
     text = None if isinstance(value, bytes) or has_address(printed := str(value)) else printed
-    if (kind := (keys[0], text is None)) not in warned:
+    if (kind := (column, text is None)) not in warned:
         warned.add(kind)
         result = "None" if text is None else f"their printed text, such as {text!r:.60}"
         log.warning(f"{_problem(value, place)}. In this column, such objects become {result}")
