@@ -5,6 +5,7 @@ A function is named by its name, because its pickle changes with each kernel; th
 """
 
 import contextlib
+import functools
 import hashlib
 import inspect
 import io
@@ -19,14 +20,18 @@ from typing import Any
 from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.legacy_rows import LegacyRows, SavedData
 from nemo_aligner.api.modules import is_importable
+from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.nlp.prompt_records import is_for_model
+from nemo_aligner.data.nlp.model_inputs import inputs_of_prompt, inputs_of_rollout, response_to_score
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
+
+_MODEL_INPUTS = {"rollouts": inputs_of_rollout, "responses": response_to_score}  # other data has prompts
 
 
 class Inputs:
@@ -49,7 +54,7 @@ class Inputs:
         names = dict(values)
         for keyword, value in values.items():
             if keyword in DATA:
-                names[keyword] = self.data(keyword, value)
+                names[keyword] = self.data(keyword, value, values.get("columns"))
             elif keyword == "response_format" and isinstance(value, Mapping):
                 names[keyword] = self._write_data(keyword, ".json", json.dumps(value).encode())
             elif keyword == "chat_template" and isinstance(value, str) and ("{{" in value or "{%" in value):
@@ -63,8 +68,11 @@ class Inputs:
             names[keyword] = [next(found) for _ in values[keyword]] if is_list else next(found)
         return names
 
-    def data(self, keyword: str, data: Any) -> Any:
-        """Return the data's path or paths. Raises TypeError unless it is a table or list, and ConfigError if empty."""
+    def data(self, keyword: str, data: Any, columns: Any = None) -> Any:
+        """Return the path or paths of the data, which the job reads with the mapping `columns`.
+
+        Raises TypeError unless the data is a table or a list, and ConfigError if it is empty.
+        """
         is_list = isinstance(data, list | tuple) and len(data) > 0
         if isinstance(data, str | os.PathLike) or (is_list and all(isinstance(x, os.PathLike) for x in data)):
             return data
@@ -77,15 +85,16 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        return self._write_data(keyword, ".jsonl", self._rows_to_write(keyword, data))
+        return self._write_data(keyword, ".jsonl", self._rows_to_write(keyword, data, columns))
 
-    def _rows_to_write(self, keyword: str, data: Iterable) -> bytes:
+    def _rows_to_write(self, keyword: str, data: Iterable, columns: Any) -> bytes:
         """Return the data as JSON Lines. If the saved work depends on the rows of 0.13.0, warn and return those."""
         saved = SavedData(self._job, self._folder.glob(f"{keyword}_*.jsonl"))
         if not saved.fingerprints:
-            return _as_json_lines(keyword, data)
+            return _as_json_lines(keyword, data, columns)
         legacy = LegacyRows(data)
-        if saved.has(content := _as_json_lines(keyword, legacy.data)) or not saved.has(old := legacy.json_lines()):
+        content = _as_json_lines(keyword, legacy.data, columns)
+        if saved.has(content) or not saved.has(old := legacy.json_lines()):
             return content
         log.warning(
             f"{keyword}: 0.13.0 began this job, and passed objects such as sets and dataclasses as their printed text. "
@@ -172,8 +181,13 @@ def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager
     return contextlib.closing(Inputs(path, keyword))
 
 
-def _as_json_lines(keyword: str, data: Iterable) -> bytes:
-    if not (rows := listed(data, keyword, is_for_model)):
+def _as_json_lines(keyword: str, data: Iterable, columns: Any) -> bytes:
+    @functools.cache
+    def form() -> RecordForm:  # most data has no objects; the command then reports any mistake in `columns`
+        entries = columns if isinstance(columns, Mapping) else mapping("columns", columns and str(columns))
+        return RecordForm(tuple((str(key), str(name)) for key, name in entries.items()))
+
+    if not (rows := listed(data, keyword, lambda row: _MODEL_INPUTS.get(keyword, inputs_of_prompt)(row, form()))):
         raise ConfigError(f"{keyword} has no rows")
     return b"".join(json.dumps(row if isinstance(row, dict) else {"prompt": row}).encode() + b"\n" for row in rows)
 

@@ -25,7 +25,8 @@ class SavedData:
         versions = [FileVersion(str(file)) for file in files] if job.is_dir() else []
         self.fingerprints = [[version.status[0], version.checksum] for version in versions]
         for record in (job.parent / f"{job.name}.partial/job.json", *job.glob("partial/*/job.json")):
-            self.fingerprints += read_record(record).get("prompt file", [])
+            for of_source in read_record(record).get("prompt file", []):  # a source can have several files
+                self.fingerprints += of_source
 
     def has(self, content: bytes) -> bool:
         return [len(content), checksum_of(io.BytesIO(content))] in self.fingerprints

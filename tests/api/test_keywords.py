@@ -220,7 +220,7 @@ def test_an_unfinished_job_keeps_the_rows_of_0_13(tmp_path, monkeypatch, record,
     monkeypatch.setattr(log, "warning", (warnings := []).append)
     content = b'{"prompt": "a", "tags": "{1}"}\n'
     (tmp_path / record).parent.mkdir(parents=True)
-    (tmp_path / record).write_text(json.dumps({"format": 1, "prompt file": [[len(content), zlib.crc32(content)]]}))
+    (tmp_path / record).write_text(json.dumps({"format": 1, "prompt file": [[[len(content), zlib.crc32(content)]]]}))
 
     def written(output, tags):
         with inputs_beside(tmp_path / output, "output") as inputs:
@@ -230,12 +230,20 @@ def test_an_unfinished_job_keeps_the_rows_of_0_13(tmp_path, monkeypatch, record,
     assert written("out", {1}) == "{1}" and ["give another output" in each for each in warnings] == [True]
 
 
+@pytest.mark.parametrize("columns", [{"messages": "{doc} {q}"}, "{messages: '{doc} {q}'}"])
+def test_objects_are_checked_with_the_calls_columns(inputs, columns):
+    with pytest.raises(TypeError, match=r"prompts\[0\]\['doc'\] has the type object"):
+        inputs.as_names({"prompts": [{"q": "a?", "doc": object()}], "columns": columns})
+    names = inputs.as_names({"prompts": [{"q": "a?", "doc": "b", "text": object()}], "columns": columns})
+    assert json.loads(names["prompts"].read_text()) == {"q": "a?", "doc": "b", "text": None}
+
+
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
     old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'
     if is_resumed:
         (tmp_path / "out.partial").mkdir()
-        (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[len(old), zlib.crc32(old)]]}))
+        (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
     row = {"prompt": None, "tags": {1}}
     with inputs_beside(tmp_path / "out", "output") as inputs:
         written = inputs.data("prompts", (row.update(prompt=text) or row for text in "ab")).read_bytes()

@@ -26,10 +26,13 @@ from omegaconf import OmegaConf
 from packaging.version import Version
 
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.nlp.prompt_records import is_for_model
+from nemo_aligner.data.nlp.model_inputs import inputs_of_prompt, inputs_of_rollout, response_to_score
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.log import log
 
 ROW = {"prompt": "a?", "answer": 1}
+CHAT = [{"role": "user", "content": "a?"}]
+UNREAD_BESIDE_A_CHAT = ("input", "choices", "history", "a", "score", "text", "output")
 Row = dataclasses.make_dataclass("Row", ROW)
 Color = enum.Enum("Color", {"RED": "red"})
 
@@ -208,6 +211,10 @@ def test_a_generated_text_does_not_replace_the_fields():
     assert listed([{"answer": values}], "prompts") == [{"answer": [ROW, ROW]}]
 
 
+def reader(select=inputs_of_prompt, **columns):
+    return lambda row: select(row, RecordForm(tuple(columns.items())))
+
+
 @pytest.fixture
 def warnings(monkeypatch):
     messages = []
@@ -219,23 +226,23 @@ def warnings(monkeypatch):
 @pytest.mark.parametrize("image", [object(), b"\x89PNG"])
 def test_an_object_without_a_text_becomes_null_and_leaves_its_neighbours(column, image, warnings):
     rows = [{"prompt": "a?", column: {"text": "4", "image": image}}] * 2
-    assert listed(rows, "prompts", is_for_model) == [{"prompt": "a?", column: {"text": "4", "image": None}}] * 2
+    assert listed(rows, "prompts", reader()) == [{"prompt": "a?", column: {"text": "4", "image": None}}] * 2
     (warning,) = warnings
     assert f"prompts[0]['{column}']['image'] has " in warning and warning.endswith("such objects become None")
 
 
 def test_a_reward_gets_a_description_as_text_with_a_warning(warnings):
-    assert listed([{"answer": Problem()}], "prompts", is_for_model) == [{"answer": repr(Problem())}]
+    assert listed([{"answer": Problem()}], "prompts", reader()) == [{"answer": repr(Problem())}]
     assert ['their printed text, such as "Problem(' in each for each in warnings] == [True]
 
 
 def test_a_row_that_defines_its_text_is_that_text_with_a_warning(warnings):
-    assert listed([Ratio(3, 4), Ratio(1, 2)], "prompts", is_for_model) == ["3/4", "1/2"]
+    assert listed([Ratio(3, 4), Ratio(1, 2)], "prompts", reader()) == ["3/4", "1/2"]
     assert ["each Ratio is passed as the text" in each for each in warnings] == [True]
 
 
 def test_a_column_with_tuples_as_keys_does_not_stop_a_job(warnings):
-    assert listed([{"edges": {(0, 1): 2}}], "prompts", is_for_model) == [{"edges": "{(0, 1): 2}"}]
+    assert listed([{"edges": {(0, 1): 2}}], "prompts", reader()) == [{"edges": "{(0, 1): 2}"}]
     assert ["has a key such as a tuple" in each for each in warnings] == [True]
 
 
@@ -243,7 +250,7 @@ def test_an_object_whose_fields_cannot_be_read_does_not_stop_a_job(warnings):
     node = dataclasses.make_dataclass("Node", [("parent", object, dataclasses.field(init=False, repr=False))])
     unset, cycle = node(), node()
     cycle.parent = cycle
-    assert listed([{"tree": unset}, {"tree": cycle}], "prompts", is_for_model) == [{"tree": "Node()"}] * 2
+    assert listed([{"tree": unset}, {"tree": cycle}], "prompts", reader()) == [{"tree": "Node()"}] * 2
     assert len(warnings) == 1
 
 
@@ -254,19 +261,19 @@ def test_a_column_of_a_dataset_stays_whole():
 
 def test_a_message_can_have_an_object_beside_its_content(warnings):
     message = {"role": "user", "content": "a?"}
-    assert listed([[message | {"source": object()}]], "prompts", is_for_model) == [[message | {"source": None}]]
+    assert listed([[message | {"source": object()}]], "prompts", reader()) == [[message | {"source": None}]]
     assert len(warnings) == 1
     for content in (Document(), [{"type": "text", "text": Document()}]):
         with pytest.raises(TypeError, match="has the type Document"):
-            listed([{"messages": [message | {"content": content}]}], "prompts", is_for_model)
+            listed([{"messages": [message | {"content": content}]}], "prompts", reader())
     with pytest.raises(TypeError, match=r"\['conversations'\]\[0\]\['value'\] has the type Problem"):
-        listed([{"conversations": [{"from": "human", "value": Problem()}]}], "prompts", is_for_model)
+        listed([{"conversations": [{"from": "human", "value": Problem()}]}], "prompts", reader())
 
 
-@pytest.mark.parametrize("column", ["prompt", "Question", "tools", "System", "choices", "response"])
+@pytest.mark.parametrize("column", ["prompt", "Question", "tools", "system", "choices", "chat_template_kwargs"])
 def test_the_model_never_gets_a_description(column):
     with pytest.raises(TypeError, match="a data file cannot hold"):
-        listed([ROW | {column: [len]}], "prompts", is_for_model)
+        listed([ROW | {column: {"a": len} if column.endswith("kwargs") else len}], "prompts", reader())
 
 
 @pytest.mark.parametrize(
@@ -277,22 +284,67 @@ def test_the_model_never_gets_a_description(column):
         ({"prompt": "a?"}, "input", True),
         ({"prompt": "a?"}, "query", True),
         ({"text": ""}, "question", True),
-        ({"id": 1}, "body", True),
         ({"question": "a?"}, "input", False),
         ({"question": "a?"}, "query", False),
         ({"question": "a?"}, "gold", False),
         ({"text": "a?"}, "context", False),
         ({"prompt": "a?", "completion": "b"}, "context", False),
-        *(({"messages": [{"role": "user", "content": "a?"}]}, x, False) for x in ("input", "choices", "history", "a")),
+        *(({"messages": CHAT}, x, False) for x in UNREAD_BESIDE_A_CHAT),
     ],
 )
 def test_an_object_is_rejected_only_if_its_column_joins_the_prompt(prompt, column, is_read, warnings):
     rows = [prompt | {column: object()}]
     if is_read:
         with pytest.raises(TypeError, match=f"{column}'. has the type object"):
-            listed(rows, "prompts", is_for_model)
+            listed(rows, "prompts", reader())
     else:
-        assert listed(rows, "prompts", is_for_model) == [prompt | {column: None}] and len(warnings) == 1
+        assert listed(rows, "prompts", reader()) == [prompt | {column: None}] and len(warnings) == 1
+
+
+def calling(argument):
+    call = {"type": "function", "function": {"name": "f", "arguments": {"x": argument}}}
+    return {"role": "assistant", "content": "", "tool_calls": [call]}
+
+
+@pytest.mark.parametrize(
+    ("row", "model_inputs"),
+    [
+        ({"q": "a?", "doc": len}, reader(messages="{doc} {q}")),
+        ({"q": "a?", "doc": [len]}, reader(messages="{doc} {q}")),
+        ({"doc": len}, reader(messages="doc")),
+        ({"question": "a?", "doc": len}, reader(context="doc")),
+        ({"question": "a?", "doc": len}, reader(system="doc")),
+        ({"question": "a?", "doc": [len, len]}, reader(choices="doc")),
+        ({"question": "a?", "choices": {"x": len, "y": len}}, reader()),
+        ({"doc": [{"role": "system", "content": len}, *CHAT]}, reader(messages="doc")),
+        ({"messages": [*CHAT, calling(len)]}, reader()),
+        ({"messages": [*CHAT, calling(1), {"role": "tool", "content": {"rows": len}}]}, reader()),
+        ({"messages": CHAT, "tools": [{"name": "f", "description": len}]}, reader()),
+        ({"messages": [*CHAT, calling(len)]}, reader(inputs_of_rollout)),
+        ({"question": "a?", "answer": len}, reader(inputs_of_rollout)),
+        ({"question": "a?", "context": len, "response": "b"}, reader(inputs_of_rollout)),
+        ({"question": "a?", "response": len}, reader(response_to_score)),
+        ({"question": "a?", "guess": len}, reader(response_to_score, response="guess")),
+    ],
+)
+def test_an_object_is_rejected_wherever_it_reaches_the_model(row, model_inputs):
+    with pytest.raises(TypeError, match="has the type builtin_function"):
+        listed([row], "prompts", model_inputs)
+
+
+@pytest.mark.parametrize(
+    ("row", "model_inputs"),
+    [
+        ({"question": "a?"}, reader(messages="question")),
+        ({"question": "a?"}, reader(text="question")),
+        ({"question": "a?"}, reader(database="context")),
+        ({"messages": CHAT, "response": "b"}, reader(inputs_of_rollout)),
+        ({"question": "a?", "response": "b"}, reader(response_to_score)),
+    ],
+)
+def test_an_object_that_no_model_reads_does_not_stop_a_job(row, model_inputs, warnings):
+    assert listed([row | {"context": object()}], "prompts", model_inputs) == [row | {"context": None}]
+    assert len(warnings) == 1
 
 
 def test_the_rows_of_a_database_keep_their_names():

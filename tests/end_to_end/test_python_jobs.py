@@ -16,6 +16,7 @@ import pytest
 import nemo_aligner
 from nemo_aligner.errors import ConfigError
 from tests.support.commands import in_a_process
+from tests.support.mock_endpoint import error, reply, server  # noqa: F401
 
 ROWS = [{"text": f"fox {number}", "answer": number} for number in range(20)]
 REWARD = "def length(responses):\n    return [len(each) % 3 / 2 for each in responses]\n"
@@ -38,6 +39,21 @@ def weights_of_command(model, *flags) -> bytes:
     data = "--prompts prompts.jsonl --reward mine.py:length --run runs/command --output of_command --lr 1e-3"
     in_a_process("train", model, *f"{data} --max-length 4 --batch-size 2 -n 2 --train-on-truncated".split(), *flags)
     return Path("of_command/model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("job", [nemo_aligner.generate, nemo_aligner.evaluate])
+def test_a_job_that_began_with_printed_sets_is_continued(job, server, caplog):  # noqa: F811
+    def run(as_cell):
+        rows = [{"question": f"fox {number}", "answer": "4", "tags": as_cell({number})} for number in range(20)]
+        job(server.url, prompts=rows, reward="exact_match", n=1, output="out")
+
+    server.answer = lambda request: error(400, "too long") if "fox 19" in str(request) else reply("4")
+    with contextlib.suppress(ConfigError):
+        run(str)  # 0.13.0 wrote a set as its text
+    server.answer, server.requests = lambda request: reply("4"), []
+    run(set)
+    assert [request["messages"][0]["content"] for request in server.requests] == ["fox 19"]
+    assert "The job keeps those rows" in caplog.text
 
 
 def test_a_mistake_names_the_keyword():

@@ -19,21 +19,21 @@ from nemo_aligner.log import log, warn_once
 Place = tuple[Any, ...]
 # Returns the value to use in place of an object that has neither a JSON form nor a text of its own.
 Fallback = Callable[[Any, Place], Any]
-# Returns whether the model may read or learn a column of a row, or, with None as the row, of any row.
-IsForModel = Callable[[str, dict | None], bool]
+# Returns the parts of a converted row that a model reads or learns. Raises ValueError if it cannot read the row.
+ModelInputs = Callable[[Any], object]
 
 _OF_JSON = (str, int, float, bool, type(None))
-_CONTENT_KEYS = ("content", "value")  # of a chat message
+_PLACEHOLDER = "object-5f3a9c-{}-"  # short, because error messages cut off the values that they quote
 
 
-def listed(values: Iterable, what: str, is_for_model: IsForModel = lambda column, row: True) -> list:
+def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: row) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
     An object with neither a JSON form nor a text of its own becomes its `repr`, with one warning per column. If that
     `repr` has a memory address, which differs in each process, the object becomes None.
 
     Args:
-        is_for_model: selects the columns that must not have such objects.
+        model_inputs: selects the parts of a row that must not have such objects.
 
     Raises:
         TypeError: naming `what`, for a single value, a dict of splits, or such an object that is for the model.
@@ -49,7 +49,7 @@ def listed(values: Iterable, what: str, is_for_model: IsForModel = lambda column
             raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
         rows = plain(values, (what,)) if isinstance(values, Set) else values
     describe = functools.partial(_described, set[tuple[str, bool]]())
-    return [_checked_row(row, (what, index), is_for_model, describe) for index, row in enumerate(rows)]
+    return [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(rows)]
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
@@ -96,22 +96,33 @@ def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
     return fallback(value, place)
 
 
-def _checked_row(row: Any, place: Place, is_for_model: IsForModel, describe: Fallback) -> Any:
-    """Return a converted row. Raises TypeError if the model would read an object that `describe` must replace."""
-    objects = list[tuple[Any, Place]]()
+def _checked_row(row: Any, place: Place, model_inputs: ModelInputs, describe: Fallback) -> Any:
+    """Return a converted row. Raises TypeError if the model would read an object that `describe` must replace.
 
-    def note(value: Any, where: Place) -> str:
-        objects.append((value, where))
-        return type(value).__name__
+    The row is first read with a placeholder for each such object, to see which ones reach the model.
+    """
+    objects = dict[str, tuple[Any, Place]]()
 
-    converted = _row(row, place, note)
-    for value, where in objects:
-        keys = [key for key in where[2:] if isinstance(key, str)]
-        is_in_column = len(where) > 2 and isinstance(where[2], str)  # otherwise the row itself is a prompt or a chat
-        is_key_read = not keys or keys[-1] in _CONTENT_KEYS or is_for_model(keys[-1], None)  # a message has others, too
-        if is_key_read and (not is_in_column or is_for_model(keys[0], converted)):
+    def mark(value: Any, where: Place) -> str:
+        objects[placeholder := _PLACEHOLDER.format(len(objects))] = value, where
+        return placeholder
+
+    marked = _row(row, place, mark)
+    if not objects:
+        return marked
+    try:
+        text = repr(model_inputs(marked))
+    except ValueError as error:  # the job reports it, unless it is about an object
+        text = str(error)
+    for placeholder, (value, where) in objects.items():
+        if placeholder in text or not _column_of(where):
             _rejected(value, where)
-    return _row(row, place, describe) if objects else converted
+    return _row(row, place, describe)
+
+
+def _column_of(place: Place) -> str:
+    """Return the first key that leads to a value within its row; "" if there is none."""
+    return next((key for key in place[2:] if isinstance(key, str)), "")
 
 
 def _row(row: Any, place: Place, fallback: Fallback) -> Any:
@@ -147,9 +158,8 @@ def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
 
 def _described(warned: set[tuple[str, bool]], value: Any, place: Place) -> str | None:
     """Return an object's `repr`, or None if a reward has no use for it. Warn once per column, as `warned` records."""
-    column = next(key for key in place[2:] if isinstance(key, str))
     text = None if isinstance(value, bytes) or has_address(printed := str(value)) else printed
-    if (kind := (column, text is None)) not in warned:
+    if (kind := (_column_of(place), text is None)) not in warned:
         warned.add(kind)
         result = "None" if text is None else f"their printed text, such as {text!r:.60}"
         log.warning(f"{_problem(value, place)}. In this column, such objects become {result}")

@@ -22,8 +22,6 @@ from nemo_aligner.data.nlp.own_rows import EXAMPLE_MARKS, LINE_KEYS, is_example,
 from nemo_aligner.data.nlp.prompt_forms import (
     CHATS,
     KNOWN,
-    REFERENCE_COLUMNS,
-    RESPONSES,
     AnswerMarks,
     Reading,
     as_it_is,
@@ -263,24 +261,6 @@ def columns_to_check(names: Iterable[str], form: RecordForm) -> set[str]:
         ORIGINAL,
         TASK_INDEX,
     }
-
-
-def is_for_model(column: str, row: dict | None) -> bool:
-    """Return whether a column of this name is read into a prompt or a response, without being mapped.
-
-    A column such as `context` is read only beside some others, which `row` has. With None, any row counts.
-    """
-    name = column.lower()
-    if name in (*REFERENCE_COLUMNS, "label", "reward_model"):
-        return False
-    if name in (*CHATS, *PROMPT_KEYS, *_SYSTEM, *RESPONSES, *RESPONSE_KEYS, "functions"):
-        return True
-    if name not in KNOWN and not may_be_option(column):
-        return False
-    try:
-        return row is None or column in (path.partition(".")[0] for path in read_form(row).columns)
-    except ValueError:  # a mapping may make the prompt of any column
-        return True
 
 
 def with_prompt(record: dict, form: RecordForm = AS_IT_IS) -> dict:
