@@ -21,8 +21,13 @@ from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.legacy_rows import LegacyRows, SavedData
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.configuration.yaml_flags import mapping
-from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.nlp.model_inputs import inputs_of_prompt, inputs_of_rollout, response_to_score
+from nemo_aligner.data.files.in_memory import ModelInputs, listed
+from nemo_aligner.data.nlp.model_inputs import (
+    inputs_of_prompt,
+    inputs_of_rollout,
+    inputs_of_sft_prompt,
+    response_to_score,
+)
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
@@ -30,8 +35,6 @@ from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
-
-_MODEL_INPUTS = {"rollouts": inputs_of_rollout, "responses": response_to_score}  # other data has prompts
 
 
 class Inputs:
@@ -54,7 +57,7 @@ class Inputs:
         names = dict(values)
         for keyword, value in values.items():
             if keyword in DATA:
-                names[keyword] = self.data(keyword, value, values.get("columns"))
+                names[keyword] = self.data(keyword, value, values)
             elif keyword == "response_format" and isinstance(value, Mapping):
                 names[keyword] = self._write_data(keyword, ".json", json.dumps(value).encode())
             elif keyword == "chat_template" and isinstance(value, str) and ("{{" in value or "{%" in value):
@@ -68,8 +71,8 @@ class Inputs:
             names[keyword] = [next(found) for _ in values[keyword]] if is_list else next(found)
         return names
 
-    def data(self, keyword: str, data: Any, columns: Any = None) -> Any:
-        """Return the path or paths of the data, which the job reads with the mapping `columns`.
+    def data(self, keyword: str, data: Any, values: Mapping[str, Any] | None = None) -> Any:
+        """Return the path or paths of the data, which belongs to a call with the keywords' `values`.
 
         Raises TypeError unless the data is a table or a list, and ConfigError if it is empty.
         """
@@ -85,15 +88,16 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        return self._write_data(keyword, ".jsonl", self._rows_to_write(keyword, data, columns))
+        content = self._rows_to_write(keyword, data, _model_inputs(keyword, values or {}))
+        return self._write_data(keyword, ".jsonl", content)
 
-    def _rows_to_write(self, keyword: str, data: Iterable, columns: Any) -> bytes:
+    def _rows_to_write(self, keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
         """Return the data as JSON Lines. If the saved work depends on the rows of 0.13.0, warn and return those."""
         saved = SavedData(self._job, self._folder.glob(f"{keyword}_*.jsonl"))
         if not saved.fingerprints:
-            return _as_json_lines(keyword, data, columns)
+            return _as_json_lines(keyword, data, model_inputs)
         legacy = LegacyRows(data)
-        content = _as_json_lines(keyword, legacy.data, columns)
+        content = _as_json_lines(keyword, legacy.data, model_inputs)
         if saved.has(content) or not saved.has(old := legacy.json_lines()):
             return content
         log.warning(
@@ -181,13 +185,22 @@ def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager
     return contextlib.closing(Inputs(path, keyword))
 
 
-def _as_json_lines(keyword: str, data: Iterable, columns: Any) -> bytes:
+def _model_inputs(keyword: str, values: Mapping[str, Any]) -> ModelInputs:
+    """Return the function that selects what a model reads or learns from a row of this keyword's data."""
+    of_prompts = inputs_of_sft_prompt if values.get("sft_epochs") else inputs_of_prompt
+    selectors = {"prompts": of_prompts, "rollouts": inputs_of_rollout, "responses": response_to_score}
+
     @functools.cache
     def form() -> RecordForm:  # most data has no objects; the command then reports any mistake in `columns`
-        entries = columns if isinstance(columns, Mapping) else mapping("columns", columns and str(columns))
+        columns = values.get("columns") or {}
+        entries = columns if isinstance(columns, Mapping) else mapping("columns", str(columns))
         return RecordForm(tuple((str(key), str(name)) for key, name in entries.items()))
 
-    if not (rows := listed(data, keyword, lambda row: _MODEL_INPUTS.get(keyword, inputs_of_prompt)(row, form()))):
+    return lambda row: selectors.get(keyword, inputs_of_prompt)(row, form())
+
+
+def _as_json_lines(keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
+    if not (rows := listed(data, keyword, model_inputs)):
         raise ConfigError(f"{keyword} has no rows")
     return b"".join(json.dumps(row if isinstance(row, dict) else {"prompt": row}).encode() + b"\n" for row in rows)
 

@@ -235,7 +235,14 @@ def test_objects_are_checked_with_the_calls_columns(inputs, columns):
     with pytest.raises(TypeError, match=r"prompts\[0\]\['doc'\] has the type object"):
         inputs.as_names({"prompts": [{"q": "a?", "doc": object()}], "columns": columns})
     names = inputs.as_names({"prompts": [{"q": "a?", "doc": "b", "text": object()}], "columns": columns})
-    assert json.loads(names["prompts"].read_text()) == {"q": "a?", "doc": "b", "text": None}
+    assert json.loads(names["prompts"].read_text()) == {"q": "a?", "doc": "b", "text": "<object object>"}
+
+
+def test_an_object_as_an_answer_is_rejected_only_if_sft_learns_it(inputs):
+    rows = [{"question": "a?", "answer": object()}]
+    assert inputs.as_names({"prompts": rows, "sft_epochs": 0})["prompts"].is_file()
+    with pytest.raises(TypeError, match=r"prompts\[0\]\['answer'\] has the type object"):
+        inputs.as_names({"prompts": rows, "sft_epochs": 1})
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

@@ -26,11 +26,17 @@ from omegaconf import OmegaConf
 from packaging.version import Version
 
 from nemo_aligner.data.files.in_memory import listed
-from nemo_aligner.data.nlp.model_inputs import inputs_of_prompt, inputs_of_rollout, response_to_score
+from nemo_aligner.data.nlp.model_inputs import (
+    inputs_of_prompt,
+    inputs_of_rollout,
+    inputs_of_sft_prompt,
+    response_to_score,
+)
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.log import log
 
 ROW = {"prompt": "a?", "answer": 1}
+OBJECT = "<object object>"
 CHAT = [{"role": "user", "content": "a?"}]
 UNREAD_BESIDE_A_CHAT = ("input", "choices", "history", "a", "score", "text", "output")
 Row = dataclasses.make_dataclass("Row", ROW)
@@ -223,17 +229,17 @@ def warnings(monkeypatch):
 
 
 @pytest.mark.parametrize("column", ["details", "answer"])
-@pytest.mark.parametrize("image", [object(), b"\x89PNG"])
-def test_an_object_without_a_text_becomes_null_and_leaves_its_neighbours(column, image, warnings):
+@pytest.mark.parametrize(("image", "text"), [(object(), OBJECT), (b"\x89PNG", "<4 bytes>")])
+def test_an_object_becomes_a_description_without_its_address(column, image, text, warnings):
     rows = [{"prompt": "a?", column: {"text": "4", "image": image}}] * 2
-    assert listed(rows, "prompts", reader()) == [{"prompt": "a?", column: {"text": "4", "image": None}}] * 2
+    assert listed(rows, "prompts", reader()) == [{"prompt": "a?", column: {"text": "4", "image": text}}] * 2
     (warning,) = warnings
-    assert f"prompts[0]['{column}']['image'] has " in warning and warning.endswith("such objects become None")
+    assert f"prompts[0]['{column}']['image'] has " in warning and warning.endswith(repr(text))
 
 
 def test_a_reward_gets_a_description_as_text_with_a_warning(warnings):
     assert listed([{"answer": Problem()}], "prompts", reader()) == [{"answer": repr(Problem())}]
-    assert ['their printed text, such as "Problem(' in each for each in warnings] == [True]
+    assert ['descriptions, such as "Problem(' in each for each in warnings] == [True]
 
 
 def test_a_row_that_defines_its_text_is_that_text_with_a_warning(warnings):
@@ -261,7 +267,7 @@ def test_a_column_of_a_dataset_stays_whole():
 
 def test_a_message_can_have_an_object_beside_its_content(warnings):
     message = {"role": "user", "content": "a?"}
-    assert listed([[message | {"source": object()}]], "prompts", reader()) == [[message | {"source": None}]]
+    assert listed([[message | {"source": object()}]], "prompts", reader()) == [[message | {"source": OBJECT}]]
     assert len(warnings) == 1
     for content in (Document(), [{"type": "text", "text": Document()}]):
         with pytest.raises(TypeError, match="has the type Document"):
@@ -270,7 +276,7 @@ def test_a_message_can_have_an_object_beside_its_content(warnings):
         listed([{"conversations": [{"from": "human", "value": Problem()}]}], "prompts", reader())
 
 
-@pytest.mark.parametrize("column", ["prompt", "Question", "tools", "system", "choices", "chat_template_kwargs"])
+@pytest.mark.parametrize("column", ["prompt", "Question", "system", "choices", "chat_template_kwargs"])
 def test_the_model_never_gets_a_description(column):
     with pytest.raises(TypeError, match="a data file cannot hold"):
         listed([ROW | {column: {"a": len} if column.endswith("kwargs") else len}], "prompts", reader())
@@ -298,7 +304,7 @@ def test_an_object_is_rejected_only_if_its_column_joins_the_prompt(prompt, colum
         with pytest.raises(TypeError, match=f"{column}'. has the type object"):
             listed(rows, "prompts", reader())
     else:
-        assert listed(rows, "prompts", reader()) == [prompt | {column: None}] and len(warnings) == 1
+        assert listed(rows, "prompts", reader()) == [prompt | {column: OBJECT}] and len(warnings) == 1
 
 
 def calling(argument):
@@ -317,7 +323,10 @@ def calling(argument):
         ({"question": "a?", "doc": [len, len]}, reader(choices="doc")),
         ({"question": "a?", "choices": {"x": len, "y": len}}, reader()),
         ({"doc": [{"role": "system", "content": len}, *CHAT]}, reader(messages="doc")),
-        ({"messages": [*CHAT, calling(len)]}, reader()),
+        ({"messages": [*CHAT, calling(len), {"role": "tool", "content": "b"}]}, reader()),
+        ({"messages": [*CHAT, calling(len)]}, reader(inputs_of_sft_prompt)),
+        ({"question": "a?", "answer": {"file": len}}, reader(inputs_of_sft_prompt)),
+        ({"question": len, "topic": "b"}, reader(inputs_of_sft_prompt)),
         ({"messages": [*CHAT, calling(1), {"role": "tool", "content": {"rows": len}}]}, reader()),
         ({"messages": CHAT, "tools": [{"name": "f", "description": len}]}, reader()),
         ({"messages": [*CHAT, calling(len)]}, reader(inputs_of_rollout)),
@@ -343,8 +352,24 @@ def test_an_object_is_rejected_wherever_it_reaches_the_model(row, model_inputs):
     ],
 )
 def test_an_object_that_no_model_reads_does_not_stop_a_job(row, model_inputs, warnings):
-    assert listed([row | {"context": object()}], "prompts", model_inputs) == [row | {"context": None}]
+    assert listed([row | {"context": object()}], "prompts", model_inputs) == [row | {"context": OBJECT}]
     assert len(warnings) == 1
+
+
+@pytest.mark.parametrize(
+    ("make_row", "model_inputs"),
+    [
+        (lambda x: {"messages": [*CHAT, {"role": "assistant", "content": x}]}, reader()),
+        (lambda x: {"messages": [*CHAT, calling(x)]}, reader()),
+        (lambda x: {"question": "a?", "tools": [x]}, reader()),
+        (lambda x: {"prompt": "a?", "completion": x}, reader()),
+        (lambda x: {"question": "a?", "answer": "b", "image": x}, reader(inputs_of_sft_prompt)),
+        (lambda x: {"question": x, "response": "b"}, reader(response_to_score)),
+        (lambda x: {"question": "a?", "choices": [x, x], "response": "b"}, reader(response_to_score)),
+    ],
+)
+def test_a_row_keeps_its_layout_when_an_object_is_described(make_row, model_inputs, warnings):
+    assert listed([make_row(object())], "prompts", model_inputs) == [make_row(OBJECT)] and len(warnings) == 1
 
 
 def test_the_rows_of_a_database_keep_their_names():

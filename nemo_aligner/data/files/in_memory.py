@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
-from nemo_aligner.data.files.printed_text import SCALARS, has_address, has_own_text
+from nemo_aligner.data.files.printed_text import SCALARS, description_of, has_own_text
 from nemo_aligner.log import log, warn_once
 
 # The place of a value: the name of the data, and then the row's index and the keys that lead to the value.
@@ -23,14 +23,12 @@ Fallback = Callable[[Any, Place], Any]
 ModelInputs = Callable[[Any], object]
 
 _OF_JSON = (str, int, float, bool, type(None))
-_PLACEHOLDER = "object-5f3a9c-{}-"  # short, because error messages cut off the values that they quote
 
 
 def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: row) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
-    An object with neither a JSON form nor a text of its own becomes its `repr`, with one warning per column. If that
-    `repr` has a memory address, which differs in each process, the object becomes None.
+    An object with neither a JSON form nor a text of its own becomes its description, with one warning per column.
 
     Args:
         model_inputs: selects the parts of a row that must not have such objects.
@@ -48,7 +46,7 @@ def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: 
         if hasattr(type(values), "columns"):
             raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
         rows = plain(values, (what,)) if isinstance(values, Set) else values
-    describe = functools.partial(_described, set[tuple[str, bool]]())
+    describe = functools.partial(_described, set[str]())
     return [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(rows)]
 
 
@@ -104,7 +102,8 @@ def _checked_row(row: Any, place: Place, model_inputs: ModelInputs, describe: Fa
     objects = dict[str, tuple[Any, Place]]()
 
     def mark(value: Any, where: Place) -> str:
-        objects[placeholder := _PLACEHOLDER.format(len(objects))] = value, where
+        placeholder = f"<{type(value).__name__:.20} #{len(objects)}>"  # short, because errors cut off quoted values
+        objects[placeholder] = value, where
         return placeholder
 
     marked = _row(row, place, mark)
@@ -156,13 +155,12 @@ def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
         return fallback(value, place)
 
 
-def _described(warned: set[tuple[str, bool]], value: Any, place: Place) -> str | None:
-    """Return an object's `repr`, or None if a reward has no use for it. Warn once per column, as `warned` records."""
-    text = None if isinstance(value, bytes) or has_address(printed := str(value)) else printed
-    if (kind := (_column_of(place), text is None)) not in warned:
-        warned.add(kind)
-        result = "None" if text is None else f"their printed text, such as {text!r:.60}"
-        log.warning(f"{_problem(value, place)}. In this column, such objects become {result}")
+def _described(warned: set[str], value: Any, place: Place) -> str:
+    """Return an object's description. Warn once per column, as `warned` records."""
+    text = description_of(value)
+    if (column := _column_of(place)) not in warned:
+        warned.add(column)
+        log.warning(f"{_problem(value, place)}. In this column, such objects become descriptions, such as {text!r:.60}")
     return text
 
 

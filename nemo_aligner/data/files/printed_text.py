@@ -9,7 +9,7 @@ import numpy as np
 
 SCALARS = (str, bytes, int, float, np.number, np.bool_, np.datetime64)
 _GENERIC_TEXT = ("enum", "pydantic.main", "pydantic.v1.utils")  # the modules whose `__str__` lists names or fields
-_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+[>;]")
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+(?=[>;])")
 # Python's two conventions for a description: `<...>`, which here excludes XML, and a call of the class.
 _IN_ANGLE_BRACKETS = re.compile(r"<(?!.*(?:</|/>))(?P<name>\w*).*>", re.DOTALL)
 _CALL = re.compile(r"(?:[\w.<>]*\.)?(?P<name>\w+)\((?P<keyword>\w+=)?.*\)", re.DOTALL)
@@ -31,9 +31,9 @@ def has_own_text(value: object) -> bool:
     return not _is_description(value, str(value))
 
 
-def has_address(text: str) -> bool:
-    """Return whether an object's description has its memory address, which differs in each process."""
-    return _ADDRESS.search(text) is not None
+def description_of(value: object) -> str:
+    """Return an object's printed text without its memory address, which differs in each process."""
+    return f"<{len(value)} bytes>" if isinstance(value, bytes) else _ADDRESS.sub("", str(value))
 
 
 def _is_description(value: object, text: str) -> bool:
@@ -42,7 +42,7 @@ def _is_description(value: object, text: str) -> bool:
     is_repr, names = kind.__str__ in (object.__str__, kind.__repr__), [base.__name__ for base in kind.__mro__]
     prints_items = isinstance(value, Sized) and text.startswith(("[", "{"))
     prints_attributes = text.startswith("{'")  # as `str(vars(self))` does
-    if has_address(text) or prints_items or prints_attributes:
+    if _ADDRESS.search(text) or prints_items or prints_attributes:
         return True
     if is_repr and isinstance(value, Collection) and text.endswith(")"):  # such as (1, 2) and pvector([1, 2])
         return True

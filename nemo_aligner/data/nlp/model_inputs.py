@@ -3,21 +3,32 @@
 All functions take a question, a chat or a dict of columns, and raise ValueError if they cannot read it.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.reasoning import REASONING_KEYS
-from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm, read
+from nemo_aligner.data.nlp.prompt_records import RecordForm, read
 from nemo_aligner.data.nlp.rollout_file import read_response
+from nemo_aligner.data.nlp.sft_answers import answer_to_learn, calls_to_learn
 
-# A message can have other keys, which chat templates ignore.
-_MESSAGE_KEYS = ("role", "name", "content", "tool_calls", "tool_call_id", *REASONING_KEYS)
+# The standard keys of a message, apart from its tool calls.
+_MESSAGE_KEYS = ("role", "name", "content", "tool_call_id", *REASONING_KEYS)
 
 
 def inputs_of_prompt(row: Any, form: RecordForm) -> list:
-    """Return a row's prompt, tools and template variables, and the assistant's messages that end its chat."""
+    """Return a row's prompt, tools and template variables."""
+    return _prompt_of(read(_as_columns(row), form)[0])
+
+
+def inputs_of_sft_prompt(row: Any, form: RecordForm) -> list:
+    """Return the inputs of a row's prompt, and its reference answer as SFT learns it."""
     record, reading = read(_as_columns(row), form)
-    return [_prompt_of(record), _rendered_parts(reading.last_messages)]
+    try:
+        target = calls_to_learn(record, reading, form) or answer_to_learn(record, reading, form)
+    except ValueError:  # the job reports it, unless the target is a label from another column
+        target = {}
+    return [_prompt_of(record), _rendered_parts([target])]
 
 
 def inputs_of_rollout(row: Any, form: RecordForm) -> list:
@@ -37,8 +48,11 @@ def _as_columns(row: Any) -> dict:
 
 
 def _prompt_of(record: Mapping[str, Any]) -> list:
-    return [_rendered_parts(record.get(key) or ()) if key == "messages" else record.get(key) for key in PROMPT_KEYS]
+    prompt = _rendered_parts(record["messages"]) if "messages" in record else record["text"]
+    return [prompt, tools_of(record), record.get("chat_template_kwargs")]
 
 
-def _rendered_parts(messages: Iterable[Mapping[str, Any]]) -> list:
-    return [message.get(key) for message in messages for key in _MESSAGE_KEYS]
+def _rendered_parts(messages: Sequence[Mapping[str, Any]]) -> list:
+    calls = [call for message in messages for call in message.get("tool_calls") or ()]
+    functions = [call.get("function", call) if isinstance(call, dict) else call for call in calls]
+    return [*functions, *(message.get(key) for message in messages for key in _MESSAGE_KEYS)]
