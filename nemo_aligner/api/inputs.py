@@ -34,6 +34,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
+from nemo_aligner.rewards.names import is_only_label
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
 
 
@@ -187,7 +188,8 @@ def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager
 
 def _model_inputs(keyword: str, values: Mapping[str, Any]) -> ModelInputs:
     """Return the function that selects what a model reads or learns from a row of this keyword's data."""
-    of_prompts = inputs_of_sft_prompt if values.get("sft_epochs") else inputs_of_prompt
+    has_warm_up = values.get("sft_epochs", is_only_label(_as_list(values.get("reward"))))
+    of_prompts = inputs_of_sft_prompt if has_warm_up else inputs_of_prompt
     selectors = {"prompts": of_prompts, "rollouts": inputs_of_rollout, "responses": response_to_score}
 
     @functools.cache

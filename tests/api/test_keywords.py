@@ -238,11 +238,13 @@ def test_objects_are_checked_with_the_calls_columns(inputs, columns):
     assert json.loads(names["prompts"].read_text()) == {"q": "a?", "doc": "b", "text": "<object object>"}
 
 
-def test_an_object_as_an_answer_is_rejected_only_if_sft_learns_it(inputs):
-    rows = [{"question": "a?", "answer": object()}]
-    assert inputs.as_names({"prompts": rows, "sft_epochs": 0})["prompts"].is_file()
-    with pytest.raises(TypeError, match=r"prompts\[0\]\['answer'\] has the type object"):
-        inputs.as_names({"prompts": rows, "sft_epochs": 1})
+@pytest.mark.parametrize("column", ["answer", "label"])
+@pytest.mark.parametrize("keywords", [{"sft_epochs": 1}, {"reward": "label"}])
+def test_an_object_as_an_answer_is_rejected_only_if_sft_learns_it(inputs, column, keywords):
+    values = {"prompts": [{"question": "a?", column: object()}], **keywords}
+    assert inputs.as_names(values | {"sft_epochs": 0})["prompts"].is_file()
+    with pytest.raises(TypeError, match=rf"prompts\[0\]\['{column}'\] has the type object"):
+        inputs.as_names(values)
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

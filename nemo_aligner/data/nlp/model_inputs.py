@@ -11,6 +11,7 @@ from nemo_aligner.chat.reasoning import REASONING_KEYS
 from nemo_aligner.data.nlp.prompt_records import RecordForm, read
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.data.nlp.sft_answers import answer_to_learn, calls_to_learn
+from nemo_aligner.labels import label_column
 
 # The standard keys of a message, apart from its tool calls.
 _MESSAGE_KEYS = ("role", "name", "content", "tool_call_id", *REASONING_KEYS)
@@ -26,8 +27,8 @@ def inputs_of_sft_prompt(row: Any, form: RecordForm) -> list:
     record, reading = read(_as_columns(row), form)
     try:
         target = calls_to_learn(record, reading, form) or answer_to_learn(record, reading, form)
-    except ValueError:  # the job reports it, unless the target is a label from another column
-        target = {}
+    except ValueError:  # a classifier learns its label instead; any other job reports the error
+        target = {"content": record.get(label_column(record))}
     return [_prompt_of(record), _rendered_parts([target])]
 
 
