@@ -23,6 +23,7 @@ from nemo_aligner.api.modules import is_importable
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.files.in_memory import ModelInputs, listed
 from nemo_aligner.data.nlp.model_inputs import (
+    as_columns,
     inputs_of_prompt,
     inputs_of_rollout,
     inputs_of_sft_prompt,
@@ -204,7 +205,7 @@ def _model_inputs(keyword: str, values: Mapping[str, Any]) -> ModelInputs:
 def _as_json_lines(keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
     if not (rows := listed(data, keyword, model_inputs)):
         raise ConfigError(f"{keyword} has no rows")
-    return b"".join(json.dumps(row if isinstance(row, dict) else {"prompt": row}).encode() + b"\n" for row in rows)
+    return b"".join(json.dumps(as_columns(row)).encode() + b"\n" for row in rows)
 
 
 def _digest(content: bytes) -> str:

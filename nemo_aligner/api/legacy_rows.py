@@ -1,6 +1,5 @@
 """Recognizes the rows with which 0.13.0 began a run or a job. That release converted some objects differently."""
 
-import io
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -9,7 +8,7 @@ from typing import Any
 import pandas as pd
 
 from nemo_aligner.data.files.json_values import as_in_json
-from nemo_aligner.data.files.versions import FileVersion, checksum_of
+from nemo_aligner.data.files.versions import FileVersion, fingerprint_of
 from nemo_aligner.stored_files import read_record
 
 
@@ -22,14 +21,13 @@ class SavedData:
     """
 
     def __init__(self, job: Path, files: Iterable[Path]):
-        versions = [FileVersion(str(file)) for file in files] if job.is_dir() else []
-        self.fingerprints = [[version.status[0], version.checksum] for version in versions]
+        self.fingerprints = [FileVersion(str(file)).fingerprint for file in files] if job.is_dir() else []
         for record in (job.parent / f"{job.name}.partial/job.json", *job.glob("partial/*/job.json")):
             for of_source in read_record(record).get("prompt file", []):  # a source can have several files
                 self.fingerprints += of_source
 
     def has(self, content: bytes) -> bool:
-        return [len(content), checksum_of(io.BytesIO(content))] in self.fingerprints
+        return fingerprint_of(content) in self.fingerprints
 
 
 class LegacyRows:

@@ -92,7 +92,7 @@ class RecordFile(Sequence):
     @property
     def fingerprint(self) -> list[list[int]]:
         """Size and checksum of each file, which tell a later process whether it has changed."""
-        return [[version.status[0], version.checksum] for version, _ in self._files]
+        return [version.fingerprint for version, _ in self._files]
 
     def class_names(self, column: str) -> dict[str, tuple[str, ...]]:
         """Return the names of a ClassLabel column, by the path of each table that has them."""

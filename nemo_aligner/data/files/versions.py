@@ -1,5 +1,6 @@
 """Notices when a file is no longer the one that was opened."""
 
+import io
 import os
 import zlib
 from typing import BinaryIO
@@ -18,7 +19,12 @@ class FileVersion:
     def __init__(self, path: str):
         self.path = path
         with open(path, "rb") as file:
-            self.status, self.checksum = status(file.fileno()), checksum_of(file)
+            self.status, self.checksum = status(file.fileno()), _checksum(file)
+
+    @property
+    def fingerprint(self) -> list[int]:
+        """Return the size and the checksum, which tell a later process whether the file has changed."""
+        return [self.status[0], self.checksum]
 
     def check(self) -> None:
         """Raises ConfigError if the file has changed. One that was touched, or replaced by an equal copy, has not."""
@@ -26,12 +32,17 @@ class FileVersion:
             return
         with open(self.path, "rb") as file:
             now = status(file.fileno())
-            if now[0] != self.status[0] or checksum_of(file) != self.checksum:
+            if now[0] != self.status[0] or _checksum(file) != self.checksum:
                 raise ConfigError(
                     f"{self.path}: the prompt file has changed since this run opened it; start the run again, and "
                     "leave its files as they are"
                 )
         self.status = now
+
+
+def fingerprint_of(content: bytes) -> list[int]:
+    """Return the `FileVersion.fingerprint` of a file with this content."""
+    return [len(content), _checksum(io.BytesIO(content))]
 
 
 def status(file: str | int) -> tuple[int, int, int]:
@@ -40,7 +51,7 @@ def status(file: str | int) -> tuple[int, int, int]:
     return found.st_size, found.st_mtime_ns, found.st_ino
 
 
-def checksum_of(file: BinaryIO, num_pieces: int = 64, piece_bytes: int = 2**16) -> int:
+def _checksum(file: BinaryIO, num_pieces: int = 64, piece_bytes: int = 2**16) -> int:
     """Return a checksum of pieces spread over a file; they cover all of it up to 4 MB."""
     checksum, size = 0, file.seek(0, os.SEEK_END)
     for start in range(0, size, max(piece_bytes, size // num_pieces)):

@@ -19,12 +19,12 @@ _MESSAGE_KEYS = ("role", "name", "content", "tool_call_id", *REASONING_KEYS)
 
 def inputs_of_prompt(row: Any, form: RecordForm) -> list:
     """Return a row's prompt, tools and template variables."""
-    return _prompt_of(read(_as_columns(row), form)[0])
+    return _prompt_of(read(as_columns(row), form)[0])
 
 
 def inputs_of_sft_prompt(row: Any, form: RecordForm) -> list:
     """Return the inputs of a row's prompt, and its reference answer as SFT learns it."""
-    record, reading = read(_as_columns(row), form)
+    record, reading = read(as_columns(row), form)
     try:
         target = calls_to_learn(record, reading, form) or answer_to_learn(record, reading, form)
     except ValueError:  # a classifier learns its label instead; any other job reports the error
@@ -34,17 +34,18 @@ def inputs_of_sft_prompt(row: Any, form: RecordForm) -> list:
 
 def inputs_of_rollout(row: Any, form: RecordForm) -> list:
     """Return the prompt and the response, with its reasoning and its turns, of a row to train on."""
-    record, rollout = read_response(_as_columns(row), form, may_be_answer=True)
+    record, rollout = read_response(as_columns(row), form, may_be_answer=True)
     response = [rollout["response"], rollout.get("reasoning_content"), _rendered_parts(rollout.get("messages", ()))]
     return [_prompt_of(record), *response]
 
 
 def response_to_score(row: Any, form: RecordForm) -> str | None:
     """Return the response of a row to score. The prompt is left out, because only rewards get it."""
-    return read_response(_as_columns(row), form)[1]["response"]
+    return read_response(as_columns(row), form)[1]["response"]
 
 
-def _as_columns(row: Any) -> dict:
+def as_columns(row: Any) -> dict:
+    """Return a row as a dict of columns. A question or a chat becomes the column `prompt`."""
     return row if isinstance(row, dict) else {"prompt": row}
 
 
