@@ -90,8 +90,8 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        content = self._rows_to_write(keyword, data, _model_inputs(keyword, values or {}))
-        return self._write_data(keyword, ".jsonl", content)
+        model_inputs = _model_inputs(keyword, values or {}, is_training=self._keyword == "run")
+        return self._write_data(keyword, ".jsonl", self._rows_to_write(keyword, data, model_inputs))
 
     def _rows_to_write(self, keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
         """Return the data as JSON Lines. If the saved work depends on the rows of 0.13.0, warn and return those."""
@@ -187,9 +187,9 @@ def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager
     return contextlib.closing(Inputs(path, keyword))
 
 
-def _model_inputs(keyword: str, values: Mapping[str, Any]) -> ModelInputs:
+def _model_inputs(keyword: str, values: Mapping[str, Any], is_training: bool) -> ModelInputs:
     """Return the function that selects what a model reads or learns from a row of this keyword's data."""
-    has_warm_up = values.get("sft_epochs", is_only_label(_as_list(values.get("reward"))))
+    has_warm_up = is_training and values.get("sft_epochs", is_only_label(_as_list(values.get("reward"))))
     of_prompts = inputs_of_sft_prompt if has_warm_up else inputs_of_prompt
     selectors = {"prompts": of_prompts, "rollouts": inputs_of_rollout, "responses": response_to_score}
 

@@ -247,6 +247,12 @@ def test_an_object_as_an_answer_is_rejected_only_if_sft_learns_it(inputs, column
         inputs.as_names(values)
 
 
+def test_a_job_that_does_not_train_accepts_an_object_as_a_label(tmp_path):
+    with inputs_beside(tmp_path / "out", "output") as inputs:
+        names = inputs.as_names({"prompts": [{"question": "a?", "label": object()}], "reward": "label"})
+        assert json.loads(names["prompts"].read_text()) == {"question": "a?", "label": "<object object>"}
+
+
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
     old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'
