@@ -35,7 +35,6 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
-from nemo_aligner.rewards.names import is_only_label
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
 
 
@@ -90,8 +89,8 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        model_inputs = _model_inputs(keyword, values or {}, is_training=self._keyword == "run")
-        return self._write_data(keyword, ".jsonl", self._rows_to_write(keyword, data, model_inputs))
+        content = self._rows_to_write(keyword, data, _model_inputs(keyword, values or {}))
+        return self._write_data(keyword, ".jsonl", content)
 
     def _rows_to_write(self, keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
         """Return the data as JSON Lines. If the saved work depends on the rows of 0.13.0, warn and return those."""
@@ -99,9 +98,13 @@ class Inputs:
         if not saved.fingerprints:
             return _as_json_lines(keyword, data, model_inputs)
         legacy = LegacyRows(data)
-        content = _as_json_lines(keyword, legacy.data, model_inputs)
-        if saved.has(content) or not saved.has(old := legacy.json_lines()):
-            return content
+        try:
+            content = _as_json_lines(keyword, legacy.data, model_inputs)
+            if saved.has(content) or not saved.has(old := legacy.json_lines()):
+                return content
+        except TypeError:  # 0.13.0 accepted objects that a new job rejects
+            if not saved.has(old := legacy.json_lines()):
+                raise
         log.warning(
             f"{keyword}: 0.13.0 began this job, and passed objects such as sets and dataclasses as their printed text. "
             f"The job keeps those rows; to convert the objects, give another {self._keyword}"
@@ -187,10 +190,10 @@ def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager
     return contextlib.closing(Inputs(path, keyword))
 
 
-def _model_inputs(keyword: str, values: Mapping[str, Any], is_training: bool) -> ModelInputs:
+def _model_inputs(keyword: str, values: Mapping[str, Any]) -> ModelInputs:
     """Return the function that selects what a model reads or learns from a row of this keyword's data."""
-    has_warm_up = is_training and values.get("sft_epochs", is_only_label(_as_list(values.get("reward"))))
-    of_prompts = inputs_of_sft_prompt if has_warm_up else inputs_of_prompt
+    # Only the command knows whether it adds an automatic warm-up, so an object as its target gets a warning.
+    of_prompts = inputs_of_sft_prompt if values.get("sft_epochs") else inputs_of_prompt
     selectors = {"prompts": of_prompts, "rollouts": inputs_of_rollout, "responses": response_to_score}
 
     @functools.cache

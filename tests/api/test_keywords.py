@@ -239,18 +239,36 @@ def test_objects_are_checked_with_the_calls_columns(inputs, columns):
 
 
 @pytest.mark.parametrize("column", ["answer", "label"])
-@pytest.mark.parametrize("keywords", [{"sft_epochs": 1}, {"reward": "label"}])
-def test_an_object_as_an_answer_is_rejected_only_if_sft_learns_it(inputs, column, keywords):
-    values = {"prompts": [{"question": "a?", column: object()}], **keywords}
+def test_an_object_as_an_answer_is_rejected_only_if_the_call_asks_for_sft(inputs, column):
+    values = {"prompts": [{"question": "a?", column: object()}], "sft_epochs": 1}
     assert inputs.as_names(values | {"sft_epochs": 0})["prompts"].is_file()
     with pytest.raises(TypeError, match=rf"prompts\[0\]\['{column}'\] has the type object"):
         inputs.as_names(values)
 
 
-def test_a_job_that_does_not_train_accepts_an_object_as_a_label(tmp_path):
+@pytest.mark.parametrize("keywords", [{}, {"kl_penalty": 0.1}, {"labels": "none"}])
+def test_the_label_grader_accepts_an_object_as_a_label_with_a_warning(inputs, monkeypatch, keywords):
+    monkeypatch.setattr(log, "warning", (warnings := []).append)
+    names = inputs.as_names({"prompts": [{"question": "a?", "label": object()}], "reward": "label", **keywords})
+    assert json.loads(names["prompts"].read_text()) == {"question": "a?", "label": "<object object>"}
+    assert ["prompts[0]['label'] has the type object" in each for each in warnings] == [True]
+
+
+@pytest.mark.parametrize("container", [list, iter])
+def test_a_job_of_0_13_continues_on_objects_that_a_new_job_rejects(tmp_path, monkeypatch, container):
+    class Point:
+        def __repr__(self):
+            return "Point(1, 2)"
+
+    monkeypatch.setattr(log, "warning", (warnings := []).append)
+    old = b'{"prompt": "a"}\n{"prompt": "Point(1, 2)"}\n{"prompt": "b"}\n'
+    (tmp_path / "out.partial").mkdir()
+    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
     with inputs_beside(tmp_path / "out", "output") as inputs:
-        names = inputs.as_names({"prompts": [{"question": "a?", "label": object()}], "reward": "label"})
-        assert json.loads(names["prompts"].read_text()) == {"question": "a?", "label": "<object object>"}
+        assert inputs.data("prompts", container(["a", Point(), "b"])).read_bytes() == old
+        with pytest.raises(TypeError, match=r"prompts\[1\] has the type Point"):
+            inputs.data("prompts", container(["a", Point(), "c"]))
+    assert ["The job keeps those rows" in each for each in warnings] == [True]
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
