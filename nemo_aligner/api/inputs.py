@@ -21,7 +21,7 @@ from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.legacy_rows import LegacyRows, SavedData
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.configuration.yaml_flags import mapping
-from nemo_aligner.data.files.in_memory import ModelInputs, listed
+from nemo_aligner.data.files.in_memory import ModelInputs, RejectedObjectError, listed, rows_of
 from nemo_aligner.data.nlp.model_inputs import (
     as_columns,
     inputs_of_prompt,
@@ -97,17 +97,17 @@ class Inputs:
         saved = SavedData(self._job, self._folder.glob(f"{keyword}_*.jsonl"))
         if not saved.fingerprints:
             return _as_json_lines(keyword, data, model_inputs)
-        legacy = LegacyRows(data)
+        legacy = LegacyRows(rows_of(data, keyword))
         try:
-            content = _as_json_lines(keyword, legacy.data, model_inputs)
+            content = _as_json_lines(keyword, legacy.rows, model_inputs)
             if saved.has(content) or not saved.has(old := legacy.json_lines()):
                 return content
-        except TypeError:  # 0.13.0 accepted objects that a new job rejects
+        except RejectedObjectError:  # 0.13.0 accepted objects that a new job rejects
             if not saved.has(old := legacy.json_lines()):
                 raise
         log.warning(
-            f"{keyword}: 0.13.0 began this job, and passed objects such as sets and dataclasses as their printed text. "
-            f"The job keeps those rows; to convert the objects, give another {self._keyword}"
+            f"{keyword}: this job began on the printed text of Python objects, such as sets and dataclasses. The job "
+            f"keeps those rows; to have the objects converted or rejected, give another {self._keyword}"
         )
         return old
 

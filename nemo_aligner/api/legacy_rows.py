@@ -1,7 +1,7 @@
 """Recognizes the rows with which 0.13.0 began a run or a job. That release converted some objects differently."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -31,27 +31,24 @@ class SavedData:
 
 
 class LegacyRows:
-    """Converts a program's data as 0.13.0 did: any object without a JSON form becomes its `str()`, even a container.
+    """Converts a program's rows as 0.13.0 did: any object without a JSON form becomes its `str()`, even a container.
 
     Attributes:
-        data: to be read in place of the given data, before `json_lines` is called. An iterator can be read only once,
-            and may reuse one dict for all rows, so its rows are converted as they pass.
+        rows: to be read in place of the given rows. A stream can be read only once, and may reuse one dict for all
+            rows, so they are converted as they pass.
     """
 
-    def __init__(self, data: Iterable):
+    def __init__(self, rows: Iterable):
         self._passed = list[bytes]()
-        self.data = self._recording(data) if isinstance(data, Iterator) else data
+        self.rows = self._recording(rows)
 
     def json_lines(self) -> bytes:
-        """Return the content of the file that 0.13.0 wrote for the data."""
-        rows = self.data
-        if isinstance(rows, Mapping):  # of columns
-            rows = [dict(zip(rows, row, strict=False)) for row in zip(*rows.values(), strict=False)]
-        elif isinstance(rows, pd.DataFrame):
-            rows = rows.to_dict("records")
-        return b"".join([*self._passed, *map(_line, rows if isinstance(rows, Iterable) else ())])
+        """Read any remaining rows, and return the content of the file that 0.13.0 wrote for all of them."""
+        for _ in self.rows:
+            pass
+        return b"".join(self._passed)
 
-    def _recording(self, rows: Iterator) -> Iterator:
+    def _recording(self, rows: Iterable) -> Iterator:
         for row in rows:
             self._passed.append(_line(row))
             yield row

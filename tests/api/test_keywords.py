@@ -16,6 +16,7 @@ import datasets
 import numpy as np
 import pandas as pd
 import pytest
+from tqdm import tqdm
 
 import nemo_aligner
 from nemo_aligner.api import jobs
@@ -254,7 +255,15 @@ def test_the_label_grader_accepts_an_object_as_a_label_with_a_warning(inputs, mo
     assert ["prompts[0]['label'] has the type object" in each for each in warnings] == [True]
 
 
-@pytest.mark.parametrize("container", [list, iter])
+def test_an_error_of_the_users_generator_surfaces_after_the_rows_of_a_saved_job(tmp_path):
+    old = b'{"prompt": "a?"}\n'
+    (tmp_path / "out.partial").mkdir()
+    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
+    with inputs_beside(tmp_path / "out", "output") as inputs, pytest.raises(TypeError, match="NoneType"):
+        inputs.data("prompts", (text + "?" for text in ["a", None, "b"]))
+
+
+@pytest.mark.parametrize("container", [list, iter, lambda rows: tqdm(iter(rows), disable=True)])
 def test_a_job_of_0_13_continues_on_objects_that_a_new_job_rejects(tmp_path, monkeypatch, container):
     class Point:
         def __repr__(self):

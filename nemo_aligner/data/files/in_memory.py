@@ -25,6 +25,10 @@ ModelInputs = Callable[[Any], object]
 _OF_JSON = (str, int, float, bool, type(None))
 
 
+class RejectedObjectError(TypeError):
+    """A row has an object that cannot be converted. The type tells it from an error of the user's iterator."""
+
+
 def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: row) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
@@ -36,6 +40,16 @@ def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: 
     Raises:
         TypeError: naming `what`, for a single value, a dict of splits, or such an object that is for the model.
     """
+    rows, describe = rows_of(values, what), functools.partial(_described, set[str]())
+    return [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(rows)]
+
+
+def rows_of(values: Iterable, what: str) -> Iterable:
+    """Return the rows of a table, a dict of columns or any other iterable. A stream is returned unread.
+
+    Raises:
+        TypeError: naming `what`, for a single value, a dict of splits, or an unknown kind of table.
+    """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
     if isinstance(values, (str, bytes, Mapping)) or _fields(values) is not None:
@@ -46,12 +60,11 @@ def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: 
         if hasattr(type(values), "columns"):
             raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
         rows = plain(values, (what,)) if isinstance(values, Set) else values
-    describe = functools.partial(_described, set[str]())
-    return [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(rows)]
+    return rows
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
-    raise TypeError(_problem(value, place))
+    raise RejectedObjectError(_problem(value, place))
 
 
 def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
