@@ -35,16 +35,17 @@ class LegacyRows:
 
     Attributes:
         rows: to be read in place of the given rows. A stream can be read only once, and may reuse one dict for all
-            rows, so they are converted as they pass.
+            rows, so they are converted as they pass. A set stays a set, because a new job sorts its rows.
     """
 
     def __init__(self, rows: Iterable):
         self._passed = list[bytes]()
-        self.rows = self._recording(rows)
+        self._unread = self._recording(rows)
+        self.rows = rows if isinstance(rows, set | frozenset) else self._unread
 
     def json_lines(self) -> bytes:
         """Read any remaining rows, and return the content of the file that 0.13.0 wrote for all of them."""
-        for _ in self.rows:
+        for _ in self._unread:
             pass
         return b"".join(self._passed)
 

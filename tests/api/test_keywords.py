@@ -280,6 +280,23 @@ def test_a_job_of_0_13_continues_on_objects_that_a_new_job_rejects(tmp_path, mon
     assert ["The job keeps those rows" in each for each in warnings] == [True]
 
 
+@pytest.mark.parametrize(
+    ("rows", "prompts"),
+    [
+        ({8, 1}, [8, 1]),  # in the order of the hashes, as 0.13.0 read it
+        ({8, 1}, [1, 8]),
+        (dict.fromkeys([range(2), range(1)]).keys(), ["range(0, 2)", "range(0, 1)"]),
+        ([pd.DataFrame({"a": [1]})], ["   a\n0  1"]),
+    ],
+)
+def test_a_job_continues_on_the_rows_with_which_it_began(tmp_path, rows, prompts):
+    old = "".join(json.dumps({"prompt": prompt}) + "\n" for prompt in prompts).encode()
+    (tmp_path / "out.partial").mkdir()
+    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
+    with inputs_beside(tmp_path / "out", "output") as inputs:
+        assert inputs.data("prompts", rows).read_bytes() == old
+
+
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
     old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'

@@ -137,13 +137,36 @@ class Polars(Frame):
         return [ROW]
 
 
+@dataclasses.dataclass
+class Stream:
+    file: object = dataclasses.field(init=False)
+
+    def __iter__(self):
+        return iter([ROW])
+
+
+class Cursor(Frame):
+    def __iter__(self):
+        return iter([ROW])
+
+
+class Tag(pydantic.BaseModel, frozen=True):
+    number: int
+
+
+class Post(pydantic.BaseModel):
+    """Has a set of models, which pydantic cannot dump."""
+
+    tags: set[Tag]
+
+
 @pytest.mark.parametrize(
     "rows",
     [
         [Row(**ROW)], [attrs.make_class("Row", [*ROW])(**ROW)], [collections.namedtuple("Row", ROW)(**ROW)],
         [pydantic.create_model("Row", prompt=str, answer=int)(**ROW)], [types.SimpleNamespace(**ROW)],
         [types.MappingProxyType(ROW)], pa.Table.from_pylist([ROW]), pd.DataFrame([ROW]).to_records(index=False),
-        Polars(),
+        Polars(), Stream(), Cursor(),
     ],
 )  # fmt: skip
 def test_rows_with_fields_become_dicts(rows):
@@ -186,7 +209,11 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
         ([{"answer": Document()}], "has the type Document"),
         ([{"answer": {"bytes": b"\x89PNG"}}], r"\['bytes'\] has bytes that are not UTF-8"),
         (Frame(), "convert it to a pandas"),
+        (type("Query", (), {"columns": ["prompt"]})(), "convert it to a pandas"),
         (Row(**ROW), "must be a list"),
+        (Reply(**ROW), "must be a list"),
+        (pd.DataFrame([ROW]).to_records(index=False)[0], "must be a list"),
+        ([Post(tags={Tag(number=1)})], r"prompts\[0\] has the type Post"),
     ],
 )
 def test_other_objects_are_rejected_with_their_place(rows, message):
@@ -258,6 +285,22 @@ def test_an_object_whose_fields_cannot_be_read_does_not_stop_a_job(warnings):
     cycle.parent = cycle
     assert listed([{"tree": unset}, {"tree": cycle}], "prompts", reader()) == [{"tree": "Node()"}] * 2
     assert len(warnings) == 1
+
+
+def test_a_pydantic_object_that_cannot_be_dumped_does_not_stop_a_job(warnings):
+    assert listed([{"post": Post(tags={Tag(number=1)})}], "prompts", reader()) == [{"post": "tags={Tag(number=1)}"}]
+    assert len(warnings) == 1
+
+
+def test_a_row_with_an_unset_field_is_its_text():
+    question = type("Question", (Stream,), {"__str__": lambda self: "a?"})
+    assert listed([question()], "prompts") == ["a?"]
+
+
+def test_only_the_rows_of_a_set_are_sorted():
+    printed = type("Questions", (frozenset,), {"__str__": lambda self: "two questions"})
+    assert listed({"b?", "a?"}, "prompts") == listed(printed(["b?", "a?"]), "prompts") == ["a?", "b?"]
+    assert listed(dict.fromkeys(["b?", "a?"]).keys(), "prompts") == ["b?", "a?"]
 
 
 def test_a_column_of_a_dataset_stays_whole():

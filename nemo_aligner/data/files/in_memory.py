@@ -1,10 +1,11 @@
 """Rows that a Python program has in a list, an array, a table or a dataset, converted to the values of a JSON file."""
 
+import contextlib
 import dataclasses
 import enum
 import functools
 import json
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -40,8 +41,9 @@ def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: 
     Raises:
         TypeError: naming `what`, for a single value, a dict of splits, or such an object that is for the model.
     """
-    rows, describe = rows_of(values, what), functools.partial(_described, set[str]())
-    return [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(rows)]
+    given, describe = rows_of(values, what), functools.partial(_described, set[str]())
+    rows = [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(given)]
+    return sorted(rows, key=_order) if isinstance(values, set | frozenset) else rows
 
 
 def rows_of(values: Iterable, what: str) -> Iterable:
@@ -52,15 +54,30 @@ def rows_of(values: Iterable, what: str) -> Iterable:
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
-    if isinstance(values, (str, bytes, Mapping)) or _fields(values) is not None:
+    if isinstance(values, (str, bytes, Mapping)) or (not _defines_iteration(values) and _fields(values) is not None):
         are_splits = isinstance(values, Mapping) and not any(map(pd.api.types.is_scalar, values.values()))
         advice = f"; of several splits, name one of {[*values]}" if are_splits else ""
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
-    if (rows := _rows_of_table(values)) is None:
-        if hasattr(type(values), "columns"):
-            raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
-        rows = plain(values, (what,)) if isinstance(values, Set) else values
-    return rows
+    if (rows := _rows_of_table(values)) is not None:
+        return rows
+    return _rows_of_unknown_table(values, what) if hasattr(type(values), "columns") else values
+
+
+def _defines_iteration(value: Any) -> bool:
+    """Return whether an object is iterable, other than over its fields, as every pydantic object is."""
+    return isinstance(value, Iterable) and getattr(type(value).__iter__, "__module__", None) != "pydantic.main"
+
+
+def _rows_of_unknown_table(table: Any, what: str) -> Iterator:
+    """Yield the rows of an object with `columns`. Raises TypeError if it has none, or yields the columns' names."""
+    error = TypeError(f"{what} is a {type(table).__name__}; convert it to a pandas, polars or Arrow table")
+    if not isinstance(table, Iterable):
+        raise error
+    names = getattr(table, "columns", None)
+    for index, row in enumerate(table):
+        if index == 0 and isinstance(row, Hashable) and isinstance(names, Collection) and row in list(names):
+            raise error
+        yield row
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
@@ -140,11 +157,16 @@ def _column_of(place: Place) -> str:
 def _row(row: Any, place: Place, fallback: Fallback) -> Any:
     """Return a row as a dict if it has named columns, and otherwise as a single value."""
     if type(row) is not dict and _rows_of_table(row) is not None:
-        raise TypeError(f"{_as_code(place)} is a table, not a row; join the tables into one")
+        raise RejectedObjectError(f"{_as_code(place)} is a table, not a row; join the tables into one")
     if hasattr(row, "_asdict"):  # a named tuple
         row = row._asdict()
     has_keys = hasattr(type(row), "keys") and hasattr(type(row), "__getitem__")  # such as a Series or a database's row
-    columns = {name: row[name] for name in row.keys()} if has_keys else _fields(row)  # noqa: SIM118
+    columns: Mapping | None = None
+    if has_keys:
+        columns = {name: row[name] for name in row.keys()}  # noqa: SIM118
+    else:
+        with contextlib.suppress(Exception):  # an object whose fields cannot be read is its text, or is rejected
+            columns = _fields(row)
     if columns is None:
         return _cell(row, place, fallback)
     if not has_keys and has_own_text(row):
@@ -162,8 +184,6 @@ def _cell(value: Any, place: Place, fallback: Fallback) -> Any:
         return value if value == value else None
     try:
         return None if pd.api.types.is_scalar(value) and pd.isna(value) else plain(value, place, fallback)
-    except TypeError:
-        raise
     except Exception:  # reading an object can raise anything, as for a field that is not set or a cycle
         return fallback(value, place)
 
