@@ -297,6 +297,14 @@ def test_a_job_continues_on_the_rows_with_which_it_began(tmp_path, rows, prompts
         assert inputs.data("prompts", rows).read_bytes() == old
 
 
+def test_a_table_that_yields_its_column_names_is_rejected_beside_a_saved_job(tmp_path):
+    (tmp_path / "out.partial").mkdir()
+    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[1, 2]]]}))
+    table = type("Frame", (), {"columns": ["prompt"], "__iter__": lambda self: iter(self.columns)})()
+    with inputs_beside(tmp_path / "out", "output") as inputs, pytest.raises(TypeError, match="convert it to a pandas"):
+        inputs.data("prompts", table)
+
+
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
     old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'

@@ -210,6 +210,7 @@ def test_containers_stay_containers_and_dates_become_text(value, expected):
         ([{"answer": {"bytes": b"\x89PNG"}}], r"\['bytes'\] has bytes that are not UTF-8"),
         (Frame(), "convert it to a pandas"),
         (type("Query", (), {"columns": ["prompt"]})(), "convert it to a pandas"),
+        (dataclasses.make_dataclass("Table", ["columns"], bases=(Frame,))(ROW), "convert it to a pandas"),
         (Row(**ROW), "must be a list"),
         (Reply(**ROW), "must be a list"),
         (pd.DataFrame([ROW]).to_records(index=False)[0], "must be a list"),
@@ -295,6 +296,19 @@ def test_a_pydantic_object_that_cannot_be_dumped_does_not_stop_a_job(warnings):
 def test_a_row_with_an_unset_field_is_its_text():
     question = type("Question", (Stream,), {"__str__": lambda self: "a?"})
     assert listed([question()], "prompts") == ["a?"]
+
+
+@pytest.mark.parametrize("prompts", [["a?", "b?"], ["prompt", "b?"], [ROW, ROW]])
+def test_a_reader_with_columns_keeps_all_its_rows(prompts):
+    class Reader:
+        lines = iter(prompts)
+        columns = property(lambda self: [next(self.lines)])
+
+        def __iter__(self):
+            return self.lines
+
+    assert listed(Reader(), "prompts") == prompts
+    assert listed(type("Texts", (list,), {"columns": ["prompt"]})(prompts), "prompts") == prompts
 
 
 def test_only_the_rows_of_a_set_are_sorted():

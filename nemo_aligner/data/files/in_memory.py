@@ -5,7 +5,7 @@ import dataclasses
 import enum
 import functools
 import json
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
@@ -39,7 +39,8 @@ def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: 
         model_inputs: selects the parts of a row that must not have such objects.
 
     Raises:
-        TypeError: naming `what`, for a single value, a dict of splits, or such an object that is for the model.
+        TypeError: naming `what`, for a single value, a dict of splits, an unknown kind of table, or such an object
+            that is for the model.
     """
     given, describe = rows_of(values, what), functools.partial(_described, set[str]())
     rows = [_checked_row(row, (what, index), model_inputs, describe) for index, row in enumerate(given)]
@@ -47,10 +48,10 @@ def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: 
 
 
 def rows_of(values: Iterable, what: str) -> Iterable:
-    """Return the rows of a table, a dict of columns or any other iterable. A stream is returned unread.
+    """Return the rows of a table, a dict of columns or any other iterable, which is read lazily unless it is a set.
 
     Raises:
-        TypeError: naming `what`, for a single value, a dict of splits, or an unknown kind of table.
+        TypeError: naming `what`, for a single value or a dict of splits; once it is read, for an unknown kind of table.
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
@@ -60,7 +61,7 @@ def rows_of(values: Iterable, what: str) -> Iterable:
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
     if (rows := _rows_of_table(values)) is not None:
         return rows
-    return _rows_of_unknown_table(values, what) if hasattr(type(values), "columns") else values
+    return values if isinstance(values, set | frozenset) else _rows_of_iterable(values, what)
 
 
 def _defines_iteration(value: Any) -> bool:
@@ -68,16 +69,18 @@ def _defines_iteration(value: Any) -> bool:
     return isinstance(value, Iterable) and getattr(type(value).__iter__, "__module__", None) != "pydantic.main"
 
 
-def _rows_of_unknown_table(table: Any, what: str) -> Iterator:
-    """Yield the rows of an object with `columns`. Raises TypeError if it has none, or yields the columns' names."""
-    error = TypeError(f"{what} is a {type(table).__name__}; convert it to a pandas, polars or Arrow table")
-    if not isinstance(table, Iterable):
-        raise error
-    names = getattr(table, "columns", None)
-    for index, row in enumerate(table):
-        if index == 0 and isinstance(row, Hashable) and isinstance(names, Collection) and row in list(names):
-            raise error
+def _rows_of_iterable(values: Any, what: str) -> Iterator:
+    """Yield the rows. Raises TypeError for a table that has none, or that yields its column names, as Dask's does."""
+    is_table = hasattr(type(values), "columns") and not isinstance(values, Iterable)
+    names = []
+    for row in () if is_table else values:
+        names.append(row if isinstance(row, str | int) else None)
         yield row
+    if names and None not in names:
+        with contextlib.suppress(Exception):  # `columns` is read last: a property can consume a row, or raise anything
+            is_table = names == list(values.columns)
+    if is_table:
+        raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
