@@ -311,6 +311,12 @@ def test_a_reader_with_columns_keeps_all_its_rows(prompts):
     assert listed(type("Texts", (list,), {"columns": ["prompt"]})(prompts), "prompts") == prompts
 
 
+@pytest.mark.parametrize("name", [pd.Timestamp("2020-01-02"), ("prompt", "first"), 0.5, None, pd.NA, np.int64(1)])
+def test_an_unknown_table_is_rejected_whatever_its_column_names_are(name):
+    with pytest.raises(TypeError, match="convert it to a pandas"):
+        listed(type("Table", (Frame,), {"columns": ["prompt", name]})(), "prompts")
+
+
 def test_only_the_rows_of_a_set_are_sorted():
     printed = type("Questions", (frozenset,), {"__str__": lambda self: "two questions"})
     assert listed({"b?", "a?"}, "prompts") == listed(printed(["b?", "a?"]), "prompts") == ["a?", "b?"]

@@ -74,9 +74,10 @@ def _rows_of_iterable(values: Any, what: str) -> Iterator:
     is_table = hasattr(type(values), "columns") and not isinstance(values, Iterable)
     names = []
     for row in () if is_table else values:
-        names.append(row if isinstance(row, str | int) else None)
+        if pd.api.types.is_scalar(row) or type(row) is tuple:  # the names of a MultiIndex are tuples
+            names.append(row)
         yield row
-    if names and None not in names:
+    if names:
         with contextlib.suppress(Exception):  # `columns` is read last: a property can consume a row, or raise anything
             is_table = names == list(values.columns)
     if is_table:
