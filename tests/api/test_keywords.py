@@ -43,6 +43,12 @@ def inputs(tmp_path):
         yield inputs
 
 
+def save_unfinished_job(folder, prompts):
+    """Write the record of a job with the output `out`, whose prompt file had this content."""
+    (folder / "out.partial").mkdir()
+    (folder / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(prompts), zlib.crc32(prompts)]]]}))
+
+
 def value_of(keyword, value):
     (argument,) = keywords_of("train")[keyword].arguments(value)
     return argument.partition("=")[2]
@@ -257,8 +263,7 @@ def test_the_label_grader_accepts_an_object_as_a_label_with_a_warning(inputs, mo
 
 def test_an_error_of_the_users_generator_surfaces_after_the_rows_of_a_saved_job(tmp_path):
     old = b'{"prompt": "a?"}\n'
-    (tmp_path / "out.partial").mkdir()
-    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
+    save_unfinished_job(tmp_path, old)
     with inputs_beside(tmp_path / "out", "output") as inputs, pytest.raises(TypeError, match="NoneType"):
         inputs.data("prompts", (text + "?" for text in ["a", None, "b"]))
 
@@ -271,8 +276,7 @@ def test_a_job_of_0_13_continues_on_objects_that_a_new_job_rejects(tmp_path, mon
 
     monkeypatch.setattr(log, "warning", (warnings := []).append)
     old = b'{"prompt": "a"}\n{"prompt": "Point(1, 2)"}\n{"prompt": "b"}\n'
-    (tmp_path / "out.partial").mkdir()
-    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
+    save_unfinished_job(tmp_path, old)
     with inputs_beside(tmp_path / "out", "output") as inputs:
         assert inputs.data("prompts", container(["a", Point(), "b"])).read_bytes() == old
         with pytest.raises(TypeError, match=r"prompts\[1\] has the type Point"):
@@ -291,15 +295,13 @@ def test_a_job_of_0_13_continues_on_objects_that_a_new_job_rejects(tmp_path, mon
 )
 def test_a_job_continues_on_the_rows_with_which_it_began(tmp_path, rows, prompts):
     old = "".join(json.dumps({"prompt": prompt}) + "\n" for prompt in prompts).encode()
-    (tmp_path / "out.partial").mkdir()
-    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
+    save_unfinished_job(tmp_path, old)
     with inputs_beside(tmp_path / "out", "output") as inputs:
         assert inputs.data("prompts", rows).read_bytes() == old
 
 
 def test_a_table_that_yields_its_column_names_is_rejected_beside_a_saved_job(tmp_path):
-    (tmp_path / "out.partial").mkdir()
-    (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[1, 2]]]}))
+    save_unfinished_job(tmp_path, b"other rows")
     table = type("Frame", (), {"columns": ["prompt"], "__iter__": lambda self: iter(self.columns)})()
     with inputs_beside(tmp_path / "out", "output") as inputs, pytest.raises(TypeError, match="convert it to a pandas"):
         inputs.data("prompts", table)
@@ -309,8 +311,7 @@ def test_a_table_that_yields_its_column_names_is_rejected_beside_a_saved_job(tmp
 def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
     old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'
     if is_resumed:
-        (tmp_path / "out.partial").mkdir()
-        (tmp_path / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(old), zlib.crc32(old)]]]}))
+        save_unfinished_job(tmp_path, old)
     row = {"prompt": None, "tags": {1}}
     with inputs_beside(tmp_path / "out", "output") as inputs:
         written = inputs.data("prompts", (row.update(prompt=text) or row for text in "ab")).read_bytes()

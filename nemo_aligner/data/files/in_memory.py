@@ -27,7 +27,7 @@ _OF_JSON = (str, int, float, bool, type(None))
 
 
 class RejectedObjectError(TypeError):
-    """A row has an object that cannot be converted. The type tells it from an error of the user's iterator."""
+    """A row has an object that cannot be converted. Unlike a TypeError of the user's iterator, it may be caught."""
 
 
 def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: row) -> list:
@@ -51,7 +51,8 @@ def rows_of(values: Iterable, what: str) -> Iterable:
     """Return the rows of a table, a dict of columns or any other iterable, which is read lazily unless it is a set.
 
     Raises:
-        TypeError: naming `what`, for a single value or a dict of splits; once it is read, for an unknown kind of table.
+        TypeError: naming `what`, for a single value, a dict of splits, or an unknown kind of table. A table that
+            yields its column names is rejected only after it has been read.
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
@@ -61,27 +62,33 @@ def rows_of(values: Iterable, what: str) -> Iterable:
         raise TypeError(f"{what} must be a list, even for a single one: [{what.removesuffix('s')}]{advice}")
     if (rows := _rows_of_table(values)) is not None:
         return rows
+    if hasattr(type(values), "columns") and not isinstance(values, Iterable):
+        raise _unknown_table(values, what)
     return values if isinstance(values, set | frozenset) else _rows_of_iterable(values, what)
 
 
 def _defines_iteration(value: Any) -> bool:
-    """Return whether an object is iterable, other than over its fields, as every pydantic object is."""
+    """Return whether an object is iterable. Pydantic's default `__iter__` yields fields, and does not count."""
     return isinstance(value, Iterable) and getattr(type(value).__iter__, "__module__", None) != "pydantic.main"
 
 
 def _rows_of_iterable(values: Any, what: str) -> Iterator:
-    """Yield the rows. Raises TypeError for a table that has none, or that yields its column names, as Dask's does."""
-    is_table = hasattr(type(values), "columns") and not isinstance(values, Iterable)
+    """Yield the rows. Raises TypeError at the end if they were the object's column names, as for a Dask table."""
     names = []
-    for row in () if is_table else values:
+    for row in values:
         if pd.api.types.is_scalar(row) or type(row) is tuple:  # the names of a MultiIndex are tuples
             names.append(row)
         yield row
-    if names:
-        with contextlib.suppress(Exception):  # `columns` is read last: a property can consume a row, or raise anything
-            is_table = names == list(values.columns)
+    try:
+        is_table = bool(names) and names == list(values.columns)
+    except Exception:  # `columns` is read last, because a property can consume a row; it can also raise anything
+        return
     if is_table:
-        raise TypeError(f"{what} is a {type(values).__name__}; convert it to a pandas, polars or Arrow table")
+        raise _unknown_table(values, what)
+
+
+def _unknown_table(table: Any, what: str) -> TypeError:
+    return TypeError(f"{what} is a {type(table).__name__}; convert it to a pandas, polars or Arrow table")
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
