@@ -26,6 +26,7 @@ QUICK = [f"{NEWEST_RELEASE} generate", f"{NEWEST_RELEASE} score"]
 SLOW = [
     "09b351f generate", "09b351f evaluate", "09b351f train_episodes", "8518ac0 evaluate", "8518ac0 score",
     "0a56f50 generate_episodes", "7082314 generate", f"{NEWEST_RELEASE} evaluate", f"{NEWEST_RELEASE} train_episodes",
+    "e0bc5b83 generate",
 ]  # fmt: skip
 
 

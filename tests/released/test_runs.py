@@ -37,7 +37,7 @@ RESUMED_IN_CI = [
     "5470783 in_the_middle", "a7aec6e several_rewards", "6c3a2ab validation_pending", "09b351f adapters",
     "8518ac0 in_the_middle", "0a56f50 several_rewards", "7082314 validation_pending", "4cc7dc1e in_the_middle",
     "14232874 several_rewards", "9e0795a7 validation_pending", "56d7baa0 in_the_middle",
-    "1432add2 several_rewards", f"{NEWEST_RELEASE} adapters",
+    "1432add2 several_rewards", f"{NEWEST_RELEASE} adapters", "e0bc5b83 adapters",
 ]  # fmt: skip
 
 
@@ -101,7 +101,7 @@ def test_a_run_goes_on_as_its_own_version_went_on(stored, zygote, name):
     by_tier(
         OF_THE_COMMAND,
         quick=[f"{NEWEST_RELEASE} command"],
-        slow=["6c3a2ab command", "0a56f50 command_lora", "7082314 command"],
+        slow=["6c3a2ab command", "0a56f50 command_lora", "7082314 command", "e0bc5b83 command"],
     ),
 )
 def test_a_run_of_the_train_command_resumes_with_the_same_results(stored, zygote, name):
