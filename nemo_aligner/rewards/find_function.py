@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from nemo_aligner.caller import current_caller
 from nemo_aligner.errors import ConfigError, one_line
+from nemo_aligner.package_info import __package_name__
 from nemo_aligner.rewards.legacy_pickles import with_digest_in_0_13
 from nemo_aligner.rewards.reach import Reach, is_users_file
 
@@ -293,6 +294,8 @@ def _imported_modules(file: Path) -> list[str]:
 
 def _module_file(folder: Path, name: str) -> Path | None:
     """The file of the module `name`, if `folder` has it."""
+    if name.partition(".")[0] == __package_name__:  # in a clone, these are our sources, and no module of the user's
+        return None
     path = folder.joinpath(*name.split("."))
     files = (path / "__init__.py", path.with_name(f"{path.name}.py"))  # in Python's order
     return next((file for file in files if file.is_file()), None)

@@ -1,14 +1,16 @@
-"""The built wheel, from an empty folder: nothing that the commands need is left behind in the repository."""
+"""The package as `pip install .` installs it works in an empty folder, and in the clone."""
 
 import json
 import os
 import shutil
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 
 import pytest
+
+from tests.support.manual import script_of, shorten_examples, tiny
+from tests.support.stand_ins import save_stand_ins
 
 REPOSITORY = Path(__file__).parents[2]
 # All in one process, as imports take longest. Training comes last, because it ends its process.
@@ -37,18 +39,41 @@ for command in (
 """
 
 
-@pytest.mark.slow
-def test_every_command_works_without_the_repository(tiny_hf, tmp_path):
-    source = tmp_path / "source"
-    shutil.copytree(REPOSITORY / "nemo_aligner", source / "nemo_aligner", ignore=shutil.ignore_patterns("__pycache__"))
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory):
+    clone = tmp_path_factory.mktemp("clone")
+    for name in ("nemo_aligner", "examples", "configs"):
+        shutil.copytree(REPOSITORY / name, clone / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md"):
-        shutil.copy(REPOSITORY / name, source)
-    build = [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", tmp_path, source]
-    subprocess.run(build, check=True)
-    (wheel,) = tmp_path.glob("*.whl")
-    installed, folder = tmp_path / "installed", tmp_path / "empty"
-    zipfile.ZipFile(wheel).extractall(installed)
-    folder.mkdir()
+        shutil.copy(REPOSITORY / name, clone)
+    return clone
+
+
+@pytest.fixture(scope="module")
+def installed(clone, tmp_path_factory):
+    """The folder into which `pip install .` has put the package and its command, beside this Python's dependencies."""
+    target = tmp_path_factory.mktemp("installed")
+    install = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--no-build-isolation", "--target", target]
+    subprocess.run([*install, "."], cwd=clone, check=True)
+    return target
+
+
+@pytest.mark.slow
+def test_a_guide_with_a_built_in_grader_runs_in_the_clone(clone, installed, smollm2):
+    """There, the package's sources are in the working directory, and are not what Python imports."""
+    shorten_examples(clone)
+    for folder in save_stand_ins(clone.with_name("stand_ins_of_clone")).iterdir():
+        (clone / folder.name).symlink_to(folder)
+    script = tiny(script_of(REPOSITORY / "docs/guides/math.md"))
+    assert "--reward math" in script
+    variables = {"PYTHONPATH": str(installed), "PATH": f"{installed / 'bin'}{os.pathsep}{os.environ['PATH']}"}
+    subprocess.run(["bash", "-ec", script], cwd=clone, env=os.environ | variables, check=True)
+    assert list(clone.glob("runs/*/checkpoints/*.nemo"))
+
+
+@pytest.mark.slow
+def test_every_command_works_without_the_repository(tiny_hf, installed, tmp_path):
+    folder = tmp_path
     records = [{"text": f"the quick brown fox {number}", "answer": "x"} for number in range(5)]
     (folder / "prompts.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
     (folder / "rewards.py").write_text("def length(responses):\n    return [len(text) / 10 for text in responses]\n")
