@@ -21,7 +21,7 @@ import torch
 
 from benchmarks.gpt_1b import build_actor
 from nemo_aligner.optim.gradients import optimizer_of
-from tests.support.tiny import save_tokenizer
+from nemo_aligner.testing.tiny_models import save_tokenizer
 
 REPEATS = 5
 GB = 1e9

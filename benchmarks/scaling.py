@@ -21,7 +21,8 @@ from pathlib import Path
 
 import pandas as pd
 
-from tests.support.tiny import convert_on_cpu, save_tiny_llama
+from nemo_aligner.testing.tiny_models import convert_on_cpu
+from tests.support.tiny import save_tiny_llama
 
 FORMATS = ("jsonl", "csv", "parquet")
 MAX_COST_PER_ROW = 1.2  # relative to the next smaller size

@@ -24,7 +24,8 @@ from benchmarks.simulated_gpu import MAX_LENGTH, Device, simulate_phase, simulat
 from nemo_aligner.compat import cpu
 from nemo_aligner.generation.need import Need
 from nemo_aligner.rollout import Prompt
-from tests.support.tiny import convert_on_cpu, load_actor, save_tiny_llama
+from nemo_aligner.testing.tiny_models import convert_on_cpu
+from tests.support.tiny import load_actor, save_tiny_llama
 
 NUM_PROMPTS, MOST, NUM_PHASES = 64, 32, 6
 STEPS = ((128, 4), (NUM_PROMPTS, MOST))  # prompts and budget: the defaults of `train` now, and in version 0.4.0

@@ -46,7 +46,7 @@ from nemo_aligner.algorithms.optimizer_batches import optimizer_batches
 from nemo_aligner.compat import cpu
 from nemo_aligner.optim.gradients import clip_gradients, optimizer_of
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
-from tests.support.tiny import save_tokenizer
+from nemo_aligner.testing.tiny_models import save_tokenizer
 
 LARGE_VOCABULARY = 128_256
 TERA = 1e12

@@ -1,5 +1,6 @@
 """Rejection-sampling fine-tuning of NeMo / Megatron-Core GPT models."""
 
+import importlib
 from typing import TYPE_CHECKING
 
 from wrapt import when_imported
@@ -22,9 +23,14 @@ from nemo_aligner.package_info import (  # noqa: F401
 
 if TYPE_CHECKING:  # for editors
     from nemo_aligner.api.jobs import convert_model, evaluate, generate, score, train  # noqa: F401
+    from nemo_aligner.launch.quiet_terminal import log_to_file  # noqa: F401
     from nemo_aligner.run.policy import load_policy  # noqa: F401
 
-_JOBS = ("train", "generate", "evaluate", "score", "convert_model")
+_MODULES_OF_FUNCTIONS = {
+    **dict.fromkeys(("train", "generate", "evaluate", "score", "convert_model"), "api.jobs"),
+    "load_policy": "run.policy",
+    "log_to_file": "launch.quiet_terminal",
+}
 
 lazy_imports.install_hook()
 imports.install_hook()
@@ -55,16 +61,10 @@ def _adapt_nemo(_) -> None:
 
 def __getattr__(name: str):
     """The public functions, imported when they are asked for: with NeMo or pandas, that takes seconds."""
-    if name in _JOBS:
-        from nemo_aligner.api import jobs
-
-        return getattr(jobs, name)
-    if name == "load_policy":
-        from nemo_aligner.run.policy import load_policy
-
-        return load_policy
+    if name in _MODULES_OF_FUNCTIONS:
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES_OF_FUNCTIONS[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return [*globals(), *_JOBS, "load_policy"]
+    return [*globals(), *_MODULES_OF_FUNCTIONS]

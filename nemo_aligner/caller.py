@@ -22,12 +22,14 @@ class Caller:
         path: the `sys.path` with which the job finds the program's modules.
         outcome: a JSON Lines file, to which the job's processes append their errors.
         views: the attribute `reward_sees` of its rewards, by target. A new import would lose one that a cell has set.
+        model_class: the name by which the job imports or unpickles the program's subclass of `MegatronGPTRSModel`.
     """
 
     pid: int
     path: list[str]
     outcome: str
     views: dict[str, str]
+    model_class: str | None = None
 
     def as_variables(self) -> dict[str, str]:
         """Return the environment variables in which `current_caller` finds this caller."""

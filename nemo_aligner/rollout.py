@@ -280,7 +280,7 @@ class RolloutBatch(MutableMapping[str, torch.Tensor]):
         if all(rollout.reward is not None for rollout in rollouts):
             columns["rewards"] = torch.tensor([rollout.reward for rollout in rollouts])
             for name in rollouts[0].parts if rollouts else ():
-                columns[f"{PART_PREFIX}{name}"] = torch.tensor([rollout.parts[name] for rollout in rollouts])
+                columns[f"{PART_PREFIX}{name}"] = torch.tensor([each.parts.get(name, 0.0) for each in rollouts])
         return columns
 
 

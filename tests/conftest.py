@@ -167,7 +167,7 @@ def tiny_hf(tmp_path_factory):
 @pytest.fixture(scope="session")
 def tiny_nemo(tiny_hf, tmp_path_factory):
     """The same model as a `.nemo` archive."""
-    from tests.support.tiny import convert_on_cpu
+    from nemo_aligner.testing.tiny_models import convert_on_cpu
 
     return convert_on_cpu(tiny_hf, tmp_path_factory.mktemp("tiny_nemo") / "tiny.nemo")
 

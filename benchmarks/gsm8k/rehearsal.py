@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from benchmarks.gsm8k.task import NUM_VALIDATION
-from nemo_aligner.self_test.tiny_models import save_tiny_model
+from nemo_aligner.testing import save_tiny_model
 
 _TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}{{ eos_token }}{% endfor %}"
@@ -14,7 +14,7 @@ _TEMPLATE = (
 
 def write_inputs(folder: Path) -> tuple[Path, Path, Path]:
     """A random model, and files of training and test problems."""
-    model = save_tiny_model(folder / "model", "dense", num_hidden_layers=1, head_dim=16, max_position_embeddings=1024)
+    model = save_tiny_model(folder / "model", num_hidden_layers=1, head_dim=16, max_position_embeddings=1024)
     (model / "chat_template.jinja").write_text(_TEMPLATE)
     train, test = folder / "train.jsonl", folder / "test.jsonl"
     for path, numbers in ((train, range(10, NUM_VALIDATION + 200)), (test, range(10))):

@@ -45,7 +45,7 @@ def optimizer_batches(own: RolloutBatch, num_steps: int, global_batch_size: int,
         else:
             share = of_step[group.rank() :: group.size()]
         if not in_packs:
-            filler = Rollout(Prompt(torch.tensor([own.pad_id])), torch.tensor([own.pad_id]), is_end=False)
+            filler = Rollout(Prompt(torch.tensor([own.pad_id])), torch.tensor([own.pad_id]), False, reward=0.0)
             share += [filler] * (global_batch_size // group.size() - len(share))
         batches.append(RolloutBatch(share, own.pad_id, own.width))
     return batches

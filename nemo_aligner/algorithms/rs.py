@@ -448,7 +448,8 @@ class RSTrainer(Position):
         metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
         # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
         if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":
-            metrics |= gap_metrics(metrics.get("nll", loss), mean_logprob(batch))
+            nll = metrics.get("nll", math.nan if self.model.has_own_loss else loss)
+            metrics |= gap_metrics(nll, mean_logprob(batch))
         if (max_norm or 0) > 0:
             metrics["grad_norm"] = grad_norm or 0.0
         metrics.update(max_over_ranks({"train_step_time": time.monotonic() - start}))
@@ -645,13 +646,11 @@ class RSTrainer(Position):
         self.model.prefetch_adam_states(beside_rollouts)
 
     def _loss(self, rollouts: list[Rollout]) -> float:
-        """For the monitor: the forward-only loss of up to one global batch, replicated on all ranks, or else NaN."""
-        if is_overridden(self.generate_rollouts, self.generate_rs_data) and self.model.has_own_loss:
-            return math.nan  # that loss may need columns which only the trainer's override makes
+        """Return the negative log-likelihood per token of up to one global batch, replicated on all ranks."""
         replica, num_replicas = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
         own = self._training_rows(rollouts[replica::num_replicas])
         (batch,) = optimizer_batches(own, 1, self.cfg.model_gbs, self.model.trains_on_packs)
-        return self.model.get_loss_and_metrics(batch=batch, forward_only=True)[0]
+        return self.model.mean_nll(batch)
 
 
 def _rollouts_in(batches: Iterable[Mapping]) -> list[Rollout]:

@@ -52,6 +52,11 @@ class Inputs:
         self._lock: int | None = None
         self.codes: list[CodeType] = []  # of the pickled functions
         self.views: dict[str, str] = {}  # the attribute `reward_sees` of the rewards, by their names
+        self.model_class: str | None = None
+
+    def add_model_class(self, model_class: type) -> None:
+        """Set `model_class` to the name by which the command finds this class."""
+        (self.model_class,) = self._code_names([("model_class", model_class)])
 
     def as_names(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Return the keywords' values, with the names of files in place of data, functions, a schema and a template."""

@@ -34,7 +34,11 @@ Place = str | os.PathLike[str]
 
 @with_keywords("train")
 def train(
-    model: Place | None = None, *, settings: Mapping[str, Any] | None = None, **keywords: Unpack[options.Train]
+    model: Place | None = None,
+    *,
+    settings: Mapping[str, Any] | None = None,
+    model_class: type | None = None,
+    **keywords: Unpack[options.Train],
 ) -> Run:
     """Fine-tune a model by rejection sampling, as `megatron-rs train` does, and return its scores and paths.
 
@@ -44,6 +48,7 @@ def train(
         model: a Hugging Face model by name or folder, a GGUF file, a `.nemo` archive or a run's folder. It may be left
             out if `config` names one.
         settings: any further settings by their dotted keys, such as {"trainer.rs.patience": 3}.
+        model_class: a subclass of `MegatronGPTRSModel` to train with, such as one with its own `token_losses`.
 
     Raises:
         TypeError, ConfigError: for a mistake in the call. A failure of the job is a `CommandFailed`.
@@ -55,6 +60,11 @@ def train(
     folder, output = _folder_of_run(values), values.get("output")
     saved = _saved_models(folder)
     with inputs_beside(folder, "run") as inputs:
+        if model_class is not None:
+            from nemo_aligner.run.policy import check_model_class  # here, since it imports NeMo
+
+            check_model_class(model_class)
+            inputs.add_model_class(model_class)
         try:
             is_finished = _run("train", [] if model is None else [model], values, inputs, overrides)
         finally:
@@ -149,7 +159,7 @@ def _run(
         argument for name, value in inputs.as_names(values).items() for argument in keywords[name].arguments(value)
     ]
     arguments = [command, *flags, "--", *map(os.path.expanduser, models), *overrides]
-    return run_command(arguments, inputs.codes, inputs.views)
+    return run_command(arguments, inputs.codes, inputs.views, inputs.model_class)
 
 
 def _saved_models(folder: Path) -> dict[str, int]:

@@ -32,12 +32,14 @@ class UserTraceback(Exception):
     """The traceback of an error that the user's function raised in its worker process."""
 
 
-def run_command(arguments: Sequence[str], codes: Iterable[CodeType], views: Mapping[str, str]) -> bool:
+def run_command(
+    arguments: Sequence[str], codes: Iterable[CodeType], views: Mapping[str, str], model_class: str | None = None
+) -> bool:
     """Run `megatron-rs` with these arguments, and return whether it finished; False means that it paused.
 
     Args:
         codes: those of the functions that the job has as pickles; they name the files in a traceback.
-        views: as in `Caller`.
+        views, model_class: as in `Caller`.
 
     Raises:
         ConfigError: with the command's message. It is a `CommandFailed` if the job had begun.
@@ -48,7 +50,7 @@ def run_command(arguments: Sequence[str], codes: Iterable[CodeType], views: Mapp
     variables = {name: value for name, value in environment_outside_the_job().items() if name not in _NOT_PASSED_ON}
     variables |= {"TTY_COMPATIBLE": "0", "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
     with tempfile.NamedTemporaryFile(prefix="outcome-", suffix=".jsonl") as outcome:
-        caller = Caller(os.getpid(), search_path(), outcome.name, dict(views))
+        caller = Caller(os.getpid(), search_path(), outcome.name, dict(views), model_class)
         job = _Job([sys.executable, child.__file__, *arguments], variables | caller.as_variables())
         with contextlib.closing(job):
             try:

@@ -17,7 +17,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import torch
 
-from nemo_aligner.configuration.combinations import APEX, has_package
+from nemo_aligner.configuration.combinations import has_package
 from nemo_aligner.configuration.command_line import configuration, exit_on_config_error
 from nemo_aligner.configuration.draft import Choice, Draft
 from nemo_aligner.device import lacks_bf16, triton_problem
@@ -37,6 +37,7 @@ from nemo_aligner.memory.sizing import SCHEME, Sizing
 from nemo_aligner.offline.layout import parallel_sizes
 from nemo_aligner.offline.settings import Resources, Sampling
 from nemo_aligner.optim.host_buffer import host_memory
+from nemo_aligner.optim.settings import APEX
 from nemo_aligner.package_info import __version__
 from nemo_aligner.resolver.automatic import for_hardware
 from nemo_aligner.rewards.graders import sandbox

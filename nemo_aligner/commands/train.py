@@ -36,6 +36,7 @@ from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import is_bf16
 from nemo_aligner.resolver.learning_rate import rate_in_words
+from nemo_aligner.resolver.model_class import model_class_of
 from nemo_aligner.resolver.resolve import Resolution, resolve
 from nemo_aligner.resolver.stored_run import StoredRun, check_same_model, inputs_of
 from nemo_aligner.resolver.train_request import TrainRequest
@@ -66,7 +67,8 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     is_legacy = settings.trainer.rs.legacy_exit_codes
     is_legacy = folder.began_before_0_6 if is_legacy is None else is_legacy
     folder.note_checkpoint(resolution.state.get("settings"))
-    inputs = inputs_of(request, draft, user_code) if is_first_process() else {}
+    model_class = model_class_of(subclasses.model)
+    inputs = inputs_of(request, draft, user_code, model_class) if is_first_process() else {}
     if is_first_process():
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
@@ -88,7 +90,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
         _check_replacement(folder.archive, stored, settings)
     start = _Start(folder, stored, resolution, is_legacy, inputs)
-    start.trainer_class, start.model_class = subclasses
+    start.trainer_class, start.model_class = subclasses.trainer, model_class.value
     torch.multiprocessing.set_start_method("spawn", force=True)
     with ending_command(), exit_on_config_error():
         if run(config, user_code, start):

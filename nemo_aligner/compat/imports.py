@@ -6,11 +6,13 @@ The workarounds apply only while one of their modules is being imported, so othe
 import builtins
 import contextlib
 import functools
+import runpy
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
 from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
@@ -67,6 +69,7 @@ class PatchingLoader(SourceFileLoader):
             return super().get_code(fullname)
 
     def exec_module(self, module: ModuleType) -> None:
+        _silence_warnings()
         with _torchscript_decorator(), _placeholders():
             if module.__name__ == "megatron.core.datasets.retro.external_libs":  # it bypasses import statements
                 vars(module).update(
@@ -74,6 +77,12 @@ class PatchingLoader(SourceFileLoader):
                 )
             else:
                 super().exec_module(module)
+
+
+@functools.cache
+def _silence_warnings() -> None:
+    """Run `quiet_imports.py` by its path, because a program may import NeMo without importing this package."""
+    runpy.run_path(str(Path(__file__).with_name("quiet_imports.py")))
 
 
 @contextlib.contextmanager

@@ -16,5 +16,7 @@ warnings.filterwarnings("ignore", category=UserWarning, module=r"(megatron|hydra
 warnings.filterwarnings("ignore", message="IProgress not found")  # tqdm's, in a notebook without ipywidgets
 for library in ("httpx", "httpx2", "tensorboard"):  # they log each request or file at INFO, which Hydra prints
     logging.getLogger(library).setLevel(logging.WARNING)
+# NeMo imports an image processor for its vision models, and transformers then advises installing torchvision.
+logging.getLogger("transformers.utils.import_utils").addFilter(lambda line: "`CLIPImage" not in line.getMessage())
 with warnings.catch_warnings(record=True):  # torch warns of this name, used by megatron-core, despite filters
     import torch.distributed._sharded_tensor  # noqa: F401

@@ -9,6 +9,8 @@ from megatron.core import parallel_state
 from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.rollout import Prompt, Rollout
 
+_OF_THE_LOSS = ("is_end", "logprob", "turns", "weight", "reward", "parts")
+
 
 def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
     """Return the rollouts of all replicas, interleaved: the first of each replica, then the second, and so on.
@@ -21,14 +23,14 @@ def gather_rollouts(rollouts: Sequence[Rollout]) -> list[Rollout]:
     own = [
         (
             each.before.numpy(),
+            {"index": each.prompt.index, "is_open_ended": each.is_fit},
             each.response.numpy(),
-            {"is_end": each.is_fit, "logprob": each.logprob, "turns": each.turns, "weight": each.weight},
+            {"is_empty": not each.is_fit, **{name: getattr(each, name) for name in _OF_THE_LOSS}},
         )
         for each in rollouts
     ]
+    rows = [row for rows in zip_longest(*of_all_replicas(own)) for row in rows if row is not None]
     return [
-        Rollout(Prompt(torch.from_numpy(row[0])), torch.from_numpy(row[1]), **row[2])
-        for rows in zip_longest(*of_all_replicas(own))
-        for row in rows
-        if row is not None
+        Rollout(Prompt(torch.from_numpy(before), **of_prompt), torch.from_numpy(response), **of_rollout)
+        for before, of_prompt, response, of_rollout in rows
     ]

@@ -29,6 +29,7 @@ class Pack:
         targets_R: int64, those loss tokens.
         weights_R: float32, their mask entries times their rows' weights.
         num_rows: the sequences, without the padding.
+        in_batch: each loss token's row and position in the batch's mask, both int64 [R]; they stay on the CPU.
     """
 
     tokens_1T: torch.Tensor
@@ -38,11 +39,12 @@ class Pack:
     targets_R: torch.Tensor
     weights_R: torch.Tensor
     num_rows: int
+    in_batch: tuple[torch.Tensor, torch.Tensor]
 
     def to(self, device: torch.device) -> "Pack":
         """Copy to `device` without blocking the host."""
         tensors = {name: to_device_async(x, device) for name, x in vars(self).items() if torch.is_tensor(x)}
-        return Pack(sequences=self.sequences.to(device), num_rows=self.num_rows, **tensors)
+        return Pack(sequences=self.sequences.to(device), num_rows=self.num_rows, in_batch=self.in_batch, **tensors)
 
 
 def rows_of(batch: Mapping[str, torch.Tensor]) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -92,11 +94,12 @@ def pack_batch(
     if equal_lengths:
         widths = [max(widths)] * len(widths)
     parts = [
-        [(*rows[row], 0 if row == bundle.rows[0] else bundle.num_shared, lengths_B[row]) for row in bundle.rows]
+        [(row, 0 if row == bundle.rows[0] else bundle.num_shared, lengths_B[row]) for row in bundle.rows]
         for bundle in bundles
     ]
     return [
-        _join([x for number in pack for x in parts[number]], width) for pack, width in zip(packs, widths, strict=True)
+        _join(rows, [x for number in pack for x in parts[number]], width)
+        for pack, width in zip(packs, widths, strict=True)
     ]
 
 
@@ -129,8 +132,9 @@ def deal_to_fewest(lengths: list[int], most: int, max_tokens: int, multiple: int
     return deal_to_packs(lengths, most)
 
 
-def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int, int]], width: int) -> Pack:
-    """Each row with the first position that the pack has of it, and the one behind the last."""
+def _join(batch: list[tuple[torch.Tensor, torch.Tensor]], parts: list[tuple[int, int, int]], width: int) -> Pack:
+    """Concatenate parts of the batch's rows; each is a row's index, its first position, and the one after its last."""
+    rows = [(*batch[row], start, end) for row, start, end in parts]
     lengths = [end - start for _, _, start, end in rows]
     num_behind = width - sum(lengths)
     behind = [torch.zeros(num_behind, dtype=torch.int64)]  # padding; all at position 0, which every position table has
@@ -139,12 +143,15 @@ def _join(rows: list[tuple[torch.Tensor, torch.Tensor, int, int]], width: int) -
     weights_T = torch.cat([mask[start:end] for _, mask, start, end in rows] + [torch.zeros(num_behind)]).float()
     targets_T = torch.cat([tokens[start + 1 : end + 1] for tokens, _, start, end in rows] + behind)
     (loss_positions_R,) = weights_T.nonzero(as_tuple=True)
+    position_ids_T = torch.cat([torch.arange(start, end) for _, _, start, end in rows] + behind)
+    row_numbers_T = torch.cat([torch.full((end - start,), row) for row, start, end in parts] + behind)
     return Pack(
         tokens_1T=torch.cat([tokens[start:end] for tokens, _, start, end in rows] + behind).unsqueeze(0),
-        position_ids_1T=torch.cat([torch.arange(start, end) for _, _, start, end in rows] + behind).unsqueeze(0),
+        position_ids_1T=position_ids_T.unsqueeze(0),
         sequences=PackedSequences.of(sequence_lengths, starts),
         loss_positions_R=loss_positions_R,
         targets_R=targets_T[loss_positions_R],
         weights_R=weights_T[loss_positions_R],
         num_rows=len(rows),
+        in_batch=(row_numbers_T[loss_positions_R], position_ids_T[loss_positions_R]),
     )

@@ -216,6 +216,13 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         self.onload_adam_states()
         yield
 
+    def mean_nll(self, batch: Mapping) -> float:
+        """Return the negative log-likelihood per trained token of a global batch, in nats, whatever the loss is.
+
+        Collective over the job. A policy whose loss is something else must override this.
+        """
+        return self.get_loss_and_metrics(batch=batch, forward_only=True)[0]
+
     def response_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
         """For a KL penalty: the log-probability of each response in nats. Collective; called outside inference."""
         raise NotImplementedError(f"a KL penalty needs {type(self).__name__}.response_logprobs")

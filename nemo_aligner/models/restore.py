@@ -64,6 +64,11 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                         "its layers are NeMo's own, of before Megatron-Core; convert it with NeMo's script "
                         "convert_gpt_nemo_to_mcore.py"
                     )
+                if weights.shapes and all(".adapter_layer." in name for name in weights.shapes):
+                    raise ConfigError(
+                        "it has only LoRA adapters; restore their base model, and pass this archive to its "
+                        "load_adapters"
+                    )
             if weights.format is None:
                 weights.shapes = self.modify_state_dict(cfg, weights.shapes)
             wanted_format = ModelSettings.view(cfg).dist_ckpt_format

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from types import MethodType
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +17,7 @@ from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, norm_over_ranks
 from nemo_aligner.rounding import dither_
 
 _PART_SIZE = 1 << 26  # parameters; a larger tensor is a part of its own
+_ZERO_GRAD, _PREPARE = "optimizer.zero_grad()", "model.prepare_for_training_step()"
 
 
 class McoreOptimizer(PlainOptimizer):
@@ -36,7 +38,16 @@ class McoreOptimizer(PlainOptimizer):
             finalize_grads=_finish_grad_sync if self.model.use_peft else finalize_model_grads,
         )
 
+    def begin_backward(self) -> None:
+        if missing := self.optimizer.calls_before_backward:
+            raise RuntimeError(
+                f"call {' and '.join(sorted(missing))} before the next backward pass; mcore_distributed_optim cannot "
+                "accumulate gradients over several, so pass all rows of an update to one get_loss_and_metrics"
+            )
+        missing.update((_ZERO_GRAD, _PREPARE))
+
     def prepare_for_backward(self) -> None:
+        self.optimizer.calls_before_backward.discard(_PREPARE)
         for chunk in self.model.model:
             # A backward pass that ran out of memory may have started reductions, which megatron-core does not forget.
             for group in chunk.bucket_groups + chunk.expert_parallel_bucket_groups:
@@ -118,9 +129,28 @@ class McoreOptimizer(PlainOptimizer):
                     torch.cuda.synchronize()  # so that the next part gets the same memory
             _step_in_parts(distributed, offload)
         _save_and_restore_where_it_is(self.optimizer, offload)
+        _track_gradients(self.optimizer)
         # the loss of packs is ours; another may use a weight directly, and fusion would drop that part of its gradient
         if self.model.megatron_amp_O2 and not (self.model.use_peft or device.on_cpu()) and self.model.trains_on_packs:
             _accumulate_in_products(self.model.model)
+
+
+def _track_gradients(wrapper: Any) -> None:
+    """Give the optimizer `calls_before_backward`, the calls that must still precede the next backward pass.
+
+    Its `zero_grad` leaves the gradient buffers alone, and `prepare_for_backward` always clears them. So a loop must
+    call the latter, and must have used or given up the earlier gradients, or it trains on other ones than it meant to.
+    """
+    wrapper.calls_before_backward = set()
+
+    def noting(method: Callable) -> MethodType:  # torch's schedulers expect a bound method
+        def noted(self: Any, *args: Any, **kwargs: Any) -> Any:
+            self.calls_before_backward.discard(_ZERO_GRAD)
+            return method(self, *args, **kwargs)
+
+        return MethodType(noted, wrapper)
+
+    wrapper.zero_grad, wrapper.step = noting(type(wrapper).zero_grad), noting(type(wrapper).step)
 
 
 def _accumulate_in_products(chunks: list[torch.nn.Module]) -> None:

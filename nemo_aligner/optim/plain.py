@@ -48,15 +48,41 @@ class PlainOptimizer:
         """
         return SyncFuncs(self.optimizer.no_sync if self._reduces_in_backward() else None)
 
+    @property
+    def has_own_gradients(self) -> bool:
+        """Whether the optimizer exists and collects the gradients in its own buffers, so that no other can step."""
+        return self.optimizer is not None and (self.model.megatron_amp_O2 or self.model.with_distributed_adam)
+
+    def begin_backward(self) -> None:
+        """Raise RuntimeError unless a backward pass can give the optimizer correct gradients now."""
+
+    def reload_weights(self) -> bool:
+        """Reset the optimizer's master weights to the model's weights, and return whether it has such a copy."""
+        has_copy = hasattr(self.optimizer, "reload_model_params")
+        if has_copy:
+            self.optimizer.reload_model_params()
+        return has_copy
+
     def prepare_for_backward(self) -> None:
         """Prepare the gradient buffers, after `zero_grad`."""
 
     def reduce_gradients(self) -> None:
-        """Finish reducing the gradients over ranks after the backward pass, so that each is reduced exactly once."""
+        """Finish reducing the gradients over ranks after the backward pass, so that each is reduced exactly once.
+
+        Raises:
+            RuntimeError: if they must be reduced in the buffers of an optimizer that has not been built.
+        """
+        has_replicas = parallel_state.get_data_parallel_world_size() > 1
+        is_reduced = has_replicas or self._has_partial_gradients() or self._has_tied_embeddings()
+        if is_reduced and self.model.megatron_amp_O2 and self.optimizer is None:
+            raise RuntimeError(
+                "with model.megatron_amp_O2, gradients are reduced over the ranks in the optimizer's float32 buffers; "
+                "call model.get_optimizer() before the backward pass, and step the optimizer that it returns"
+            )
         self._reduce_partial_gradients()
         if parallel_state.get_expert_model_parallel_world_size() > 1:
             _average_with_parallel_experts(self._parameters_with_grad())
-        elif parallel_state.get_data_parallel_world_size() > 1:
+        elif has_replicas:
             if not self.model.megatron_amp_O2:
                 self.model.allreduce_gradients()
             elif not self._reduces_in_backward():
@@ -111,7 +137,8 @@ class PlainOptimizer:
             )
 
     def _parameters_with_grad(self) -> list[torch.Tensor]:
-        return (self.optimizer if self.model.megatron_amp_O2 else self.model).get_parameters_with_grad()
+        has_master_weights = self.model.megatron_amp_O2 and self.optimizer is not None
+        return (self.optimizer if has_master_weights else self.model).get_parameters_with_grad()
 
     def _reduces_in_backward(self) -> bool:
         """Return whether NeMo's optimizer wrapper all-reduces each gradient as soon as it has been computed."""
@@ -123,15 +150,21 @@ class PlainOptimizer:
         With sequence parallelism, a rank has the gradient of its part of the sequence for all norms. With QK norms, it
         has the gradient of its own heads.
         """
-        cfg = self.model.cfg
-        is_partial = cfg.get("sequence_parallel") or cfg.get("qk_layernorm")
-        if parallel_state.get_tensor_model_parallel_world_size() > 1 and is_partial:
+        if self._has_partial_gradients():
             self.model.allreduce_sequence_parallel_gradients()
 
+    def _has_partial_gradients(self) -> bool:
+        is_partial = self.model.cfg.get("sequence_parallel") or self.model.cfg.get("qk_layernorm")
+        return parallel_state.get_tensor_model_parallel_world_size() > 1 and bool(is_partial)
+
     def _reduce_tied_embeddings(self) -> None:
-        is_tied = self.model.cfg.get("share_embeddings_and_output_weights", True)
-        if parallel_state.get_pipeline_model_parallel_world_size() > 1 and is_tied:
+        if self._has_tied_embeddings():
             self.model.allreduce_first_last_embeddings()
+
+    def _has_tied_embeddings(self) -> bool:
+        """Return whether the first and the last pipeline stage each have a copy of the embeddings."""
+        is_tied = self.model.cfg.get("share_embeddings_and_output_weights", True)
+        return parallel_state.get_pipeline_model_parallel_world_size() > 1 and bool(is_tied)
 
 
 def _ranks_of_one_model() -> torch.distributed.ProcessGroup:

@@ -14,7 +14,7 @@ import torch
 from omegaconf import DictConfig
 
 from nemo_aligner.algorithms.progress import data_position
-from nemo_aligner.configuration.combinations import APEX, has_package
+from nemo_aligner.configuration.combinations import has_package
 from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import (
@@ -44,6 +44,7 @@ from nemo_aligner.memory.packs import plan_spare_memory, plan_with_packs
 from nemo_aligner.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARGETS, Sizing
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_settings
 from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.optim.settings import APEX
 from nemo_aligner.report.scores import TARGET_ERROR
 from nemo_aligner.resolver import classification
 from nemo_aligner.resolver.precision import for_precision, possible_rounding

@@ -32,6 +32,7 @@ from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, logged_validations
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
 from nemo_aligner.report.run_files import PAGE, VALIDATIONS, read_rollouts
+from nemo_aligner.resolver.model_class import ModelClass
 from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rewards.find_function import Revision
@@ -42,7 +43,7 @@ from nemo_aligner.settings import leaves
 from nemo_aligner.terminal import show
 from nemo_aligner.words import counted
 
-_TOOLS, _REVISIONS = "the code of the tools", "revisions"  # keys of a run's inputs
+_TOOLS, _MODEL_CLASS, _REVISIONS = "the code of the tools", "the model class", "revisions"  # keys of a run's inputs
 _WEIGHT, _EVERY_TURN = "model.rs.reward.weight", "model.data.every_turn"
 KIND_OF_RUN = (
     "model.data.data_impl", "model.data.data_prefix", _EVERY_TURN, "model.rs.reward.target", _WEIGHT,
@@ -77,8 +78,8 @@ def check_same_model(request: TrainRequest) -> None:
             raise _another_run(folder, key, earlier)
 
 
-def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[str, object]:
-    """Return fingerprints of a run's data files, reward code and tools, keyed by phrases such as "the file PATH"."""
+def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode, model_class: ModelClass) -> dict[str, object]:
+    """Return fingerprints of a run's data files and of the user's code, keyed by phrases such as "the file PATH"."""
     data, scoring = draft.settings.model.data, Scoring.of(draft.values)
     sources = user_code.reward_sources(scoring).values()
     inputs: dict[str, object] = {
@@ -91,6 +92,8 @@ def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode) -> dict[
     if (tools := user_code.tools(scoring)) is not None:
         inputs[_TOOLS] = tools.description
         revisions |= {_TOOLS: tools.revisions} if tools.revisions else {}
+    inputs[_MODEL_CLASS] = model_class.value.__name__
+    revisions |= {_MODEL_CLASS: [model_class.revision]} if model_class.revision else {}
     return inputs | ({_REVISIONS: revisions} if revisions else {})
 
 
@@ -159,8 +162,14 @@ class StoredRun:
         Both are results of `inputs_of`. An input that was not recorded counts as unchanged.
 
         Raises:
-            ConfigError: if a Python program has changed a function of a run that has no step left.
+            ConfigError: if the run was trained with another model class, or if a Python program has changed a function
+                or a class of a run that has no step left.
         """
+        if (trained_with := earlier.get(_MODEL_CLASS, inputs[_MODEL_CLASS])) != inputs[_MODEL_CLASS]:
+            raise ConfigError(
+                f"{self._folder} holds a run with the model class {trained_with}, not {inputs[_MODEL_CLASS]}; give "
+                "that class as model_class, or give another --run"
+            )
         before, now = earlier.get(_REVISIONS, {}), inputs.get(_REVISIONS, {})
         inputs = json.loads(json.dumps(inputs))
         changed = changed_keys({**inputs, **earlier}, inputs)

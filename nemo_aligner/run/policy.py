@@ -30,7 +30,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
 from nemo_aligner.optim.settings import rounding_obstacle
 from nemo_aligner.precision import O2, ROUNDING, Rounding, chosen_rounding, is_bf16
-from nemo_aligner.run.setup import create_trainer, drop_distributed_optimizer_keys, init_distributed, init_peft
+from nemo_aligner.run.setup import create_trainer, init_distributed, init_peft
 from nemo_aligner.settings import value_at
 
 IN_FLOAT32 = {"trainer.precision": 32, "model.megatron_amp_O2": False}
@@ -40,6 +40,7 @@ ON_A_CPU = {"trainer.accelerator": "cpu", **IN_FLOAT32}
 def load_policy(
     path: str | Path,
     *overrides: str,
+    model_class: type[MegatronGPTRSModel] = MegatronGPTRSModel,
     base_model: str | None = None,
     chat_template: str | None = None,
     expert_lora_layout: ExpertLayout | None = None,
@@ -54,6 +55,7 @@ def load_policy(
             model; any of its checkpoints can be given, too.
         overrides: of configs/gpt_rs_actor.yaml, such as "model.peft.peft_scheme=lora". One that only a training
             run uses gets a warning.
+        model_class: a subclass to load the model as, such as one with its own `token_losses`.
         base_model: for an adapter, the model to merge it into, in place of the one that it names.
         chat_template: a Jinja file or a model, whose chat template the policy gets.
         expert_lora_layout: for an adapter on MoE experts, "rank_major" or "grouped_by_expert", in place of the order of
@@ -61,17 +63,29 @@ def load_policy(
 
     Raises:
         ConfigError: one line with the file or key that is wrong.
+        TypeError: if `model_class` is no subclass of `MegatronGPTRSModel`.
     """
+    check_model_class(model_class)
     base_model, chat_template = (None if each is None else str(each) for each in (base_model, chat_template))
     options = ModelOptions(base_model, chat_template, expert_lora_layout)
     check_options([path], options)
-    policy = restore_policy(path, overrides, options)
+    policy = restore_policy(path, overrides, options, model_class=model_class)
     policy.direct_settings = DirectSettings.of(policy.cfg, overrides)
     return policy
 
 
+def check_model_class(model_class: object) -> None:
+    """Raise TypeError unless the argument is `MegatronGPTRSModel` or a subclass of it."""
+    if not (isinstance(model_class, type) and issubclass(model_class, MegatronGPTRSModel)):
+        raise TypeError(f"model_class must be a subclass of MegatronGPTRSModel, not {model_class!r:.80}")
+
+
 def restore_policy(
-    path: str | Path, overrides: Sequence[str], options: ModelOptions = NO_OPTIONS, as_served: bool = False
+    path: str | Path,
+    overrides: Sequence[str],
+    options: ModelOptions = NO_OPTIONS,
+    as_served: bool = False,
+    model_class: type[MegatronGPTRSModel] = MegatronGPTRSModel,
 ) -> MegatronGPTRSModel:
     """Load a policy as `load_policy` does, for a command that supplies its own lengths and prompts.
 
@@ -91,7 +105,7 @@ def restore_policy(
         archive = stack.enter_context(as_archive(path, options, for_bf16=is_bf16(precision)))
         check_whole_model(archive)
         machine |= context_of(stored := load_checkpoint_model_config(str(archive)))
-        policy = _load(archive, _configuration(machine, overrides))
+        policy = _load(archive, _configuration(machine, overrides), model_class)
         if as_served:
             policy.tokenizer.added_prompt = SharedPrompt.from_saved(stored.get(ADDED_PROMPT))
         elif stored.get(ADDED_PROMPT):
@@ -127,14 +141,13 @@ def _configuration(machine: Mapping[str, object], overrides: Sequence[str]) -> D
     return configuration("gpt_rs_actor", [*(f"{key}={value}" for key, value in machine.items()), *overrides])
 
 
-def _load(archive: Path, cfg: DictConfig) -> MegatronGPTRSModel:
+def _load(archive: Path, cfg: DictConfig, model_class: type[MegatronGPTRSModel]) -> MegatronGPTRSModel:
     cfg.model = load_and_override_model_config(str(archive), cfg.model)
     resolve_interpolations(cfg)
-    cfg.model.optim.pop("sched", None)  # nobody knows how long it will be trained
-    drop_distributed_optimizer_keys(cfg.model.optim)
     trainer = create_trainer(cfg, "rs")
-    policy = load_from_nemo(MegatronGPTRSModel, cfg.model, trainer, restore_path=str(archive))
+    policy = load_from_nemo(model_class, cfg.model, trainer, restore_path=str(archive))
     policy._packed_passes.affordable_tokens = affordable_pack(cfg.model, Sizing.of(cfg))
+    policy.direct_settings = DirectSettings()  # the lengths in configs/gpt_rs_actor.yaml are those of a run
     init_peft(policy, cfg.model)
     init_distributed(trainer, policy, cfg.model.get("transformer_engine", False))
     return policy.to(current_device())

@@ -27,8 +27,9 @@ from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.configuration.run_settings import TRACKED_TRAINER_KEYS, check_resumed, is_dithered, tracked_settings
 from nemo_aligner.launch.lightning import connect, trainer_for_launch
 from nemo_aligner.log import log
-from nemo_aligner.models.nlp.gpt.lora import add_adapters_
-from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS, PeftSettings
+from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
+from nemo_aligner.models.nlp.gpt.own_optimizer import drop_distributed_optimizer_keys
+from nemo_aligner.models.settings import PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
 from nemo_aligner.run.reward_errors import exit_on_reward_error  # noqa: F401  existing scripts import it here
 
@@ -120,7 +121,7 @@ def init_peft(ptl_model, updated_cfg: DictConfig) -> None:
     peft = PeftSettings.of(updated_cfg.get("peft"), "model.peft")
     if peft.peft_scheme == "lora":
         log.info("adding lora adapters" + (f" from {peft.restore_from_path}" if peft.restore_from_path else ""))
-        add_adapters_(ptl_model, updated_cfg, peft.restore_from_path)
+        add_adapters_(ptl_model, updated_cfg.peft)
     ptl_model.setup_complete = True
 
 
@@ -198,16 +199,6 @@ def _fit_schedule(ptl_trainer: Trainer, model_cfg: DictConfig, train_ds, resumed
     # NeMo prefers the limit of Lightning's loop, which does not run here and whose limit counts RS steps.
     ptl_trainer.fit_loop.epoch_loop.max_steps = sched.max_steps
     return num_steps
-
-
-def drop_distributed_optimizer_keys(optim_cfg: DictConfig) -> None:
-    """Drop keys of distributed optimizers, so that changing `optim.name` is enough to switch to a plain one."""
-    dropped = [key for key in DISTRIBUTED_OPTIMIZER_KEYS if key in optim_cfg]
-    if dropped:
-        log.info(f"model.optim.name={optim_cfg.name} does not use {', '.join(dropped)}")
-    with open_dict(optim_cfg):
-        for key in dropped:
-            optim_cfg.pop(key)
 
 
 @contextlib.contextmanager

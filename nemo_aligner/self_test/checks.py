@@ -3,16 +3,25 @@
 import logging.handlers
 import subprocess
 import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import log
 from nemo_aligner.new_process import python
 from nemo_aligner.workers.service import Service
 
+_SIZES = {"hidden_size": 128, "num_hidden_layers": 2, "initializer_range": 0.1, "tie_word_embeddings": False}
+# The configs of the tiny models. Heads of 128 channels have their own kernels on Hopper GPUs.
+KINDS: dict[str, dict[str, Any]] = {
+    "dense": {**_SIZES, "model_type": "llama", "head_dim": 128, "intermediate_size": 256},
+    "MoE": {
+        **_SIZES, "model_type": "qwen3_moe", "head_dim": 64, "moe_intermediate_size": 64, "num_experts": 4,
+        "num_experts_per_tok": 2, "norm_topk_prob": True,
+    },
+}  # fmt: skip
 _REWARD = "def reward(responses):\n    return [response.count('a') for response in responses]\n"
 _FALLBACKS = ("uses plain PyTorch", "no CUDA graphs")  # in the warnings of a run
 _NCCL_TIMEOUT_S = 60
@@ -39,17 +48,11 @@ class Checks(Service):
         import torch
 
         from nemo_aligner.device import lacks_bf16, triton_problem
-        from nemo_aligner.loading.converting import convert_apart
-        from nemo_aligner.self_test.tiny_models import save_tiny_model
+        from nemo_aligner.self_test.comparison import compare
+        from nemo_aligner.testing import tiny_policy
 
-        model, archive = save_tiny_model(folder / "model", kind), folder / "model.nemo"
-        with ThreadPoolExecutor() as threads:  # both processes spend most of their time on importing NeMo
-            converting = threads.submit(convert_apart, model, archive, precision)
-            from nemo_aligner.run.policy import load_policy
-            from nemo_aligner.self_test.comparison import compare
-
-            converting.result()
-        policy = load_policy(archive, f"trainer.precision={precision}", f"model.megatron_amp_O2={precision != '32'}")
+        model = folder / "model"
+        policy = tiny_policy(None, f"trainer.precision={precision}", folder=model, **KINDS[kind])
         warnings = logging.handlers.BufferingHandler(capacity=100)
         warnings.setLevel(logging.WARNING)
         log.addHandler(warnings)
@@ -70,9 +73,9 @@ class Checks(Service):
 
         The run uses one device, and writes a checkpoint and an export.
         """
-        from nemo_aligner.self_test.tiny_models import save_tiny_model
+        from nemo_aligner.testing import save_tiny_model
 
-        save_tiny_model(folder / "model", "MoE")
+        save_tiny_model(folder / "model", **KINDS["MoE"])
         (folder / "reward.py").write_text(_REWARD)
         (folder / "prompts.jsonl").write_text("".join(f'{{"text": "Number {number}:"}}\n' for number in range(20)))
         arguments = (

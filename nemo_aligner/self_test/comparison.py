@@ -12,11 +12,10 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.fused_experts import unfused
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.device import current_device
-from nemo_aligner.optim.gradients import configure_batch_sizes
 from nemo_aligner.rollout import Rollout, RolloutBatch
 
 # One prompt is longer than a page of the KV cache, and the responses to the other cross into a second page.
-PROMPTS = ("The quick brown fox jumps over the lazy dog, which sleeps in the sun.", "0123456789" * 6 + "ab")
+PROMPTS = ("THE QUICK BROWN FOX JUMPS OVER THE LAZY DOG, WHICH SLEEPS IN THE SUN.", "0123456789" * 6 + "ab")
 _FLOAT32_LIMIT = 1e-3  # rounding gives about 1e-6, and a wrong kernel 1e-2 or more
 _TIMES_THE_REFERENCE = 3.0  # in bf16, of the error that transformers has in bf16
 
@@ -87,7 +86,6 @@ def _train(policy: Any, rollouts: Sequence[Rollout]) -> tuple[float, dict[str, t
     (model,) = policy.get_model_module_list()
     model.zero_grad()
     policy.prepare_for_training()
-    configure_batch_sizes(mbs=len(rollouts), gbs=len(rollouts))
     policy.prepare_for_training_step()
     loss, _ = policy.get_loss_and_metrics(RolloutBatch(rollouts, policy.tokenizer.eos_id), forward_only=False)
     return loss, {name: torch.zeros_like(x) if x.grad is None else x.grad for name, x in model.named_parameters()}

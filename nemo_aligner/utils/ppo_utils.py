@@ -26,10 +26,15 @@ def create_mask(values: torch.Tensor, prompt_lengths: torch.Tensor, response_len
         Zeros and ones in the shape, dtype and device of `values`.
 
     Raises:
-        ValueError: a response is longer than the S tokens that `values` covers.
+        ValueError: a response is longer than the S tokens that `values` covers, or the lengths have another form.
     """
     num_predictions = values.size(-1)
     prompt_lengths, response_lengths = prompt_lengths.to(values.device), response_lengths.to(values.device)
+    if not prompt_lengths.shape == response_lengths.shape == values.shape[:-1]:
+        shapes = [list(each.shape) for each in (values, prompt_lengths, response_lengths)]
+        raise ValueError(f"create_mask takes values [B, S - 1] and two lengths [B], not {shapes}")
+    if (response_lengths < prompt_lengths).any():
+        raise ValueError("a response length is below its prompt length; response_lengths must include the prompt")
     if (response_lengths > num_predictions + 1).any():
         raise ValueError(
             f"response length {response_lengths.max().item()} exceeds the {num_predictions + 1} tokens of a row"

@@ -282,6 +282,7 @@ def test_a_loss_that_needs_an_added_column_is_not_asked_for_the_drift():
     trainer = subclassed([generate_rs_data], val_check_interval=1, save_interval=1)
     loss, trainer.model.has_own_loss = trainer.model.get_loss_and_metrics, True
     trainer.model.get_loss_and_metrics = lambda batch, **more: batch["bonus"].all() and loss(batch, **more)
+    trainer.model.mean_nll = lambda batch: loss(batch, forward_only=True)[0]
     trainer.fit()
     assert trainer.model.weight.item() == -6
 

@@ -26,8 +26,8 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.rollout_lines import as_line
+from nemo_aligner.testing.tiny_models import save_tokenizer
 from tests.support.templates import END, HARMONY, TEMPLATES, ByteTokenizer, template
-from tests.support.tiny import save_tokenizer
 
 OPENED = "<think>\n{{ '' }}"
 _PARTS = (

@@ -124,10 +124,10 @@ def test_learning_without_packing(tiny_nemo):
         policy.respond("one")
 
 
-def test_learning_rejects_a_batch_that_micro_batches_do_not_divide(tiny_nemo):
+def test_learning_takes_a_batch_that_micro_batches_do_not_divide(tiny_nemo):
     policy = load_policy(tiny_nemo, "model.micro_batch_size=2", "model.global_batch_size=2")
-    with pytest.raises(ValueError, match=r"3 responses .* model\.micro_batch_size=1"):
-        policy.learn([{"text": "one"}] * 3, [" two"] * 3)
+    three, one = (policy.learn([{"text": "one"}] * count, [" two"] * count, lr=0.0) for count in (3, 1))
+    assert three == pytest.approx(one, rel=5e-6)
 
 
 @pytest.mark.slow

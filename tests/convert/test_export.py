@@ -18,9 +18,10 @@ from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.name_map import pack, unpack
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.restore import load_checkpoint_model_config
+from nemo_aligner.testing.tiny_models import END
 from nemo_aligner.testing.utils import Utils
 from tests.support.launch import REPOSITORY, ForkedScript, environment, run_ranks
-from tests.support.tiny import END, load_actor, save_tiny_llama
+from tests.support.tiny import load_actor, save_tiny_llama
 
 TEMPLATE = "{% for message in messages %}[{{ message.role }}] {{ message.content }}\n{% endfor %}"
 

@@ -34,6 +34,7 @@ from nemo_aligner.layers import attend
 from nemo_aligner.layers.config import GPTConfig, check_longest, rotary_frequencies
 from nemo_aligner.layers.weights import unsupported_by_engine
 from nemo_aligner.loading.model_scale import rms_of_model
+from nemo_aligner.testing.tiny_models import save_tokenizer
 from tests.support.families import (
     IMAGES,
     LLAMA_3_SCALING,
@@ -46,7 +47,7 @@ from tests.support.family_checks import check_loss_and_gradients
 from tests.support.prefixes import ROUTES, check_sampling, mixed_prompts, training_rows
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
 from tests.support.tiers import by_tier, exhaustive_except
-from tests.support.tiny import prompt_batch, save_tokenizer
+from tests.support.tiny import prompt_batch
 
 # Together these have every kind of sublayer.
 QUICK = "llama_3", "qwen3_some_windows", "gemma2", "olmoe", "gpt2", "qwen3_5_moe", "nemotron_h", "gpt_oss"

@@ -13,8 +13,8 @@ from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.convert.hf_source import open_source, source_config
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import LLAMA_3_WORDS, read_tokenizer
+from nemo_aligner.testing.tiny_models import save_tokenizer
 from tests.support.published_folders import save_tekken
-from tests.support.tiny import save_tokenizer
 
 CHAT = [{"role": "user", "content": "Hi"}]
 

@@ -11,8 +11,9 @@ from nemo_aligner.convert.export.into_original import export_into_original
 from nemo_aligner.convert.export.nemo_to_hf import export
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.source_config import read_config
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.families import MODELS
-from tests.support.tiny import convert_on_cpu, save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 # The keys of granite-4.0-350m's config.json, with fewer layers
 DENSE = {

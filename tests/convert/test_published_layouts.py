@@ -14,8 +14,9 @@ from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.convert.source_config import read_config
 from nemo_aligner.memory.model_size import cache_sizes, num_parameters
+from nemo_aligner.testing.tiny_models import SIZES, save_tokenizer
 from tests.support.families import MODELS
-from tests.support.tiny import SIZES, load_actor, save_tiny_llama, save_tokenizer
+from tests.support.tiny import load_actor, save_tiny_llama
 
 QWEN_3_5_122B = {
     "architectures": ["Qwen3_5MoeForConditionalGeneration"], "model_type": "qwen3_5_moe", "tie_word_embeddings": False,

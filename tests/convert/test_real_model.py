@@ -12,7 +12,8 @@ import torch
 
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.convert.name_map import hf_names, pack
-from tests.support.tiny import convert_on_cpu, load_actor, prompt_batch
+from nemo_aligner.testing.tiny_models import convert_on_cpu
+from tests.support.tiny import load_actor, prompt_batch
 
 ROOT = Path(__file__).parents[2]
 GGUF = ROOT / "models/SmolLM2-135M-Instruct.Q4_1.gguf"

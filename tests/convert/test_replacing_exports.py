@@ -17,10 +17,11 @@ from nemo_aligner.convert.export.into_original import export_into_original
 from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.testing.tiny_models import convert_on_cpu, save_tokenizer
 from tests.support.adapters import adapted, randomize_
 from tests.support.families import GEMMA_4, IMAGES, MODELS, QWEN_3_5, num_layers_of
 from tests.support.tiers import by_tier
-from tests.support.tiny import convert_on_cpu, save_tiny_llama, save_tokenizer
+from tests.support.tiny import save_tiny_llama
 
 TOKENS = torch.arange(3, 27)[None]
 SIZES = {

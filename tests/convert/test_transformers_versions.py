@@ -14,8 +14,9 @@ from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
 from nemo_aligner.convert.hf_to_nemo import model_config
 from nemo_aligner.convert.source_config import read_config
+from nemo_aligner.testing.tiny_models import save_tokenizer
 from tests.support.families import MODELS
-from tests.support.tiny import save_tiny_llama, save_tokenizer
+from tests.support.tiny import save_tiny_llama
 
 # Configs that transformers 4.57.6 wrote, with the settings that release 6c3a2ab read from them.
 RECORDED = json.loads(Path(__file__).with_name("transformers4_configs.json").read_text())

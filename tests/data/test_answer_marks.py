@@ -8,11 +8,12 @@ from omegaconf import OmegaConf
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import with_text
+from nemo_aligner.testing.tiny_models import END
 from tests.support.commands import cli  # noqa: F401
 from tests.support.files import read, write
 from tests.support.sft import PUBLISHED, assistant, published_tokenizer, sft_rollouts, trained_turns, user
 from tests.support.tiers import by_tier
-from tests.support.tiny import END, save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 HEADER = "<|start_of_role|>assistant<|end_of_role|>"
 TEMPLATE = (

@@ -17,6 +17,7 @@ import nemo_aligner
 from nemo_aligner.errors import ConfigError
 from tests.support.commands import in_a_process
 from tests.support.mock_endpoint import error, reply, server  # noqa: F401
+from tests.support.tiers import exhaustive_except
 
 ROWS = [{"text": f"fox {number}", "answer": number} for number in range(20)]
 REWARD = "def length(responses):\n    return [len(each) % 3 / 2 for each in responses]\n"
@@ -157,3 +158,30 @@ def test_the_package_runs_as_the_command():
     Path("typer.py").write_text("raise RuntimeError('the working directory hides a library')")
     printed = subprocess.check_output([sys.executable, "-m", "nemo_aligner", "--version"], text=True)
     assert printed == f"megatron-rs {nemo_aligner.__version__}\n"
+
+
+OWN_LOSS = """
+from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
+
+class ByReward(MegatronGPTRSModel):
+    def token_losses(self, logprobs, columns):
+        return -SCALE * columns["rewards"] * logprobs, {"reward_of_token": columns["rewards"]}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("devices", exhaustive_except([1, 2], 2))
+def test_a_model_class_from_the_script(tiny_nemo, devices):
+    def train(scale, model_class="ByReward"):
+        script = call(tiny_nemo, max_steps=2, devices=devices, run="run")
+        script = script.replace("reward=length,", f"reward=length, model_class={model_class},")
+        Path("script.py").write_text(f"SCALE = {scale}\n{OWN_LOSS}{script}run.metrics.to_json('metrics.json')\n")
+        return subprocess.run([sys.executable, "script.py"], capture_output=True, text=True)
+
+    done = train(scale=0)
+    assert done.returncode == 0, done.stdout + done.stderr
+    metrics = {name: list(values.values())[-1] for name, values in json.loads(Path("metrics.json").read_text()).items()}
+    assert metrics["train_optim/loss"] == metrics["train_optim/grad_norm"] == 0 and metrics["train_optim/nll"] > 1
+    assert 0 < metrics["train_optim/reward_of_token"] <= 1 and abs(metrics["train_optim/decoding_gap"]) < 1e-4
+    assert "the model class has changed" in train(scale=1).stderr
+    assert "holds a run with the model class ByReward, not MegatronGPTRSModel" in train(0, None).stderr

@@ -13,9 +13,10 @@ import pytest
 
 from nemo_aligner.checkpoint.resuming import extract_value_from_ckpt
 from nemo_aligner.monitoring.step_clock import OTHER, PHASES, TOTAL
+from nemo_aligner.testing.tiny_models import END
 from nemo_aligner.testing.utils import Utils
 from tests.support.launch import environment
-from tests.support.tiny import END, load_actor
+from tests.support.tiny import load_actor
 from tests.support.training_runs import (
     NUM_VAL,
     G,

@@ -12,12 +12,13 @@ from nemo_aligner.generation.need import Judgement, Need
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.layers.packing import pack_batch, rows_of
 from nemo_aligner.rollout import RolloutBatch
+from nemo_aligner.testing.tiny_models import END
 from nemo_aligner.workers.failure import Failure
 from tests.support import conversing
 from tests.support.conversing import END_IDS, NUM_TURNS, TOOL, Echo, check_log_probabilities, needs_of, prompts
 from tests.support.pacing import pace
 from tests.support.tiers import exhaustive
-from tests.support.tiny import END, load_actor
+from tests.support.tiny import load_actor
 
 NUM_NEW_TOKENS = 12
 

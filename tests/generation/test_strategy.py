@@ -13,12 +13,13 @@ from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.sequence import Decoding, Sequence
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
+from nemo_aligner.testing.tiny_models import END
 from nemo_aligner.utils.text_generation_utils import (
     TrackLengthGPTModelTextGenerationStrategy,
     tokenize_batch,
     verify_is_valid_and_clamp_range_,
 )
-from tests.support.tiny import END, load_actor
+from tests.support.tiny import load_actor
 from tests.support.tokenizers_like import legacy_sentence_piece, llama_2, llama_3, sentence_piece
 
 E = 0  # the end-of-document id

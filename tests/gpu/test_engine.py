@@ -13,10 +13,11 @@ from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.micro_batch import MicroBatch
 from nemo_aligner.generation.rollouts import GenerationSettings, RolloutGenerator
 from nemo_aligner.run.setup import init_peft
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.adapters import LORA
 from tests.support.engine import batch_of, bytes_per_page, ids_with, ragged_prompts, responses_of
 from tests.support.fused_layers import MODELS
-from tests.support.tiny import convert_on_cpu, load_actor, prompts_of, save_gpt2_like, save_tiny_llama
+from tests.support.tiny import load_actor, prompts_of, save_gpt2_like, save_tiny_llama
 
 NUM_NEW_TOKENS = 32
 

@@ -6,9 +6,10 @@ import pytest
 import torch
 
 from nemo_aligner.optim.step import GRADIENT_RESET
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.allocations import Allocations
 from tests.support.first_step import Step, assert_same
-from tests.support.tiny import convert_on_cpu, load_actor, prompts_of, save_tiny_llama
+from tests.support.tiny import load_actor, prompts_of, save_tiny_llama
 
 NUM_ROWS, LENGTH = 64, 100
 

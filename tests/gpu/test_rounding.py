@@ -6,8 +6,9 @@ import pytest
 import torch
 
 from nemo_aligner.rounding import dither_, rounded
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.kept_update import kept_share, trained, weights_of, with_optimizer
-from tests.support.tiny import convert_on_cpu, save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 needs_apex = pytest.mark.skipif(importlib.util.find_spec("apex") is None, reason="needs Apex")
 OPTIMIZERS = [

@@ -15,12 +15,13 @@ import torch
 from nemo_aligner.generation.pacing import pacing_for
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.run.policy import load_policy
+from nemo_aligner.self_test.checks import KINDS
 from nemo_aligner.self_test.comparison import PROMPTS, compare
-from nemo_aligner.self_test.tiny_models import save_tiny_model
+from nemo_aligner.testing import save_tiny_model
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.kernel_setup import INTERPRETED, by_kernels, limits_of_an_h100, normal
 from tests.support.pacing import pace
 from tests.support.prefixes import counting_prefills
-from tests.support.tiny import convert_on_cpu
 
 if not INTERPRETED:
     pytest.skip("`make test-kernels` runs these", allow_module_level=True)
@@ -43,7 +44,7 @@ pytestmark = pytest.mark.usefixtures("by_kernels")
 def files(tmp_path_factory):
     @functools.cache
     def of(kind):
-        folder = save_tiny_model(tmp_path_factory.mktemp(kind) / "hf", kind, num_hidden_layers=1)
+        folder = save_tiny_model(tmp_path_factory.mktemp(kind) / "hf", **KINDS[kind] | {"num_hidden_layers": 1})
         return folder, convert_on_cpu(folder, folder.with_name("model.nemo"))
 
     return of

@@ -23,10 +23,10 @@ from nemo_aligner.memory.sizing import Sizing
 from nemo_aligner.offline import layout
 from nemo_aligner.offline.settings import Resources
 from nemo_aligner.resolver import automatic
+from nemo_aligner.testing.tiny_models import save_tokenizer
 from tests.support.planning import GPUS, folder_of, machine, planned
 from tests.support.published import PUBLISHED
 from tests.support.tiers import exhaustive_except
-from tests.support.tiny import save_tokenizer
 
 __all__ = ["machine"]  # a fixture
 

@@ -58,7 +58,7 @@ def test_a_setting_of_training_runs_gets_a_warning(tiny_nemo, log_lines):
 
 
 def test_other_settings_and_arguments_without_effect(tiny_nemo, log_lines):
-    keys = "model.data.seq_length", "model.global_batch_size", "model.rs.selection.kl_penalty"
+    keys = "model.data.seq_length", "model.rs.selection.kl_penalty"
     load_policy(tiny_nemo, *(f"{key}=8" for key in keys)).respond(["the fox"], max_length=2, compute_logprob=True)
     assert [line.partition(" has no effect")[0].split()[-1] for line in log_lines] == [*keys, "compute_logprob"]
     with pytest.raises(ConfigError, match="loss_normalization: 'mean' is neither"):

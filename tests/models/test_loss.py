@@ -88,10 +88,11 @@ def test_gradients_of_two_batches_accumulate(actor):
         torch.testing.assert_close(parameter.grad, 2 * once[name], rtol=1e-5, atol=1e-6)
 
 
-def test_rows_that_cannot_be_split_are_refused(actor):
+def test_the_global_batch_size_does_not_matter(actor, hf_model):
     training_step(actor, make_batch(ROWS), 2)
-    with pytest.raises(ValueError, match=r"3 rows cannot be split into 2 micro-batches of model.micro_batch_size=2"):
-        actor.get_loss_and_metrics(make_batch(ROWS[:3]), forward_only=True)
+    batch = make_batch(ROWS[:3])
+    expected = token_loss(hf_logprobs(hf_model, batch["response_tokens"]), batch["mask"]).item()
+    assert actor.get_loss_and_metrics(batch, forward_only=True)[0] == pytest.approx(expected, rel=5e-6)
 
 
 @pytest.mark.parametrize(("micro_batch_size", "groups"), [(1, [[0], [1], [2], [3]]), (2, [[0, 1], [2, 3]])])
@@ -164,6 +165,6 @@ def test_stages_send_what_the_next_one_expects(actor, monkeypatch):
     batch = make_batch(ROWS)
     monkeypatch.undo()
     logits = torch.randn(*batch["response_tokens"].shape, 384).bfloat16()
-    output, loss_func = step(iter([{**batch, "is_weighted": True}]), lambda *args, **kwargs: logits)
+    output, loss_func = step(iter([batch]), lambda *args, **kwargs: logits)
     loss, report = loss_func(output)
-    assert [each.dtype for each in (loss, report["loss"], report["nll"])] == [torch.float32] * 3
+    assert [each.dtype for each in (loss, report["loss"])] == [torch.float32] * 2

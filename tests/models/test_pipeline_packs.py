@@ -3,10 +3,11 @@
 import pytest
 import torch
 
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.launch import end_layout, run_ranks
 from tests.support.packed_steps import ROWS
 from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
-from tests.support.tiny import convert_on_cpu, load_actor, save_tiny_llama
+from tests.support.tiny import load_actor, save_tiny_llama
 from tests.support.training_steps import make_batch
 
 # Tokens per pack -> packs. The 32 rows have 220 tokens, and two stages get at least 8 packs, and an even number.

@@ -270,9 +270,8 @@ def test_a_trainer_that_would_not_set_up_megatron_is_refused(tiny_nemo, monkeypa
         load_from_nemo(MegatronGPTRSModel, None, trainer, restore_path=str(tiny_nemo))
 
 
-def test_a_converted_model_has_no_settings_for_rollouts(tiny_nemo):
-    with pytest.raises(ConfigError, match=r"^model\.rs is missing; take this section from configs"):
-        restore(tiny_nemo)
+def test_a_converted_model_gets_the_default_settings_for_rollouts(tiny_nemo):
+    assert restore(tiny_nemo).length_params == {"max_length": 64, "min_length": 1}
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.97])

@@ -4,7 +4,7 @@ import pytest
 from transformers import AddedToken, AutoTokenizer
 
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from tests.support.tiny import save_tokenizer
+from nemo_aligner.testing.tiny_models import save_tokenizer
 
 STRIPPED = "the quick <extra_id_1>  brown <|im end|> fox<extra_id_1>"
 

@@ -11,9 +11,10 @@ from nemo_aligner import load_policy
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.apex import ApexOptimizer
 from nemo_aligner.rounding import dither_
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support.kept_update import kept_share, trained, weights_of, with_optimizer
 from tests.support.launch import end_layout, run_ranks
-from tests.support.tiny import convert_on_cpu, load_actor, save_tiny_llama
+from tests.support.tiny import load_actor, save_tiny_llama
 
 OPTIMIZERS = ["adamw", "mcore_distributed_optim"]
 # PP comes first, as megatron-core remembers the ranks of an earlier layout's position embeddings.

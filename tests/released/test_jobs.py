@@ -72,3 +72,15 @@ def test_finished_outputs_are_read(stored, monkeypatch):
     assert "validation prompts" in command("report", "episodes")
     command("generate", "sft.rollouts.jsonl", "--format", "sft", "--output", "again.jsonl")
     assert rows(Path("again.jsonl")) == rows(Path("sft.jsonl"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the sample has pickles of Python 3.11")
+def test_a_run_from_python_continues(tmp_path):
+    with tarfile.open(HERE / "e0bc5b83/python_run.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    log = tmp_path / "log"
+    assert ForkedScript([sys.executable, "script.py"], tmp_path / "stopped", environment(), log).wait() == 0
+    assert "continues  after step 3" in log.read_text()
+    found, expected = (rows(tmp_path / each / "run/rollouts/train_rank0.jsonl") for each in ("stopped", "finished"))
+    assert [(row["response"], row["reward"]) for row in found] == [(row["response"], row["reward"]) for row in expected]

@@ -7,7 +7,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.monitoring.example_watch import ExampleWatch, example_of
 from nemo_aligner.report.example import Example
 from nemo_aligner.rollout import Prompt, Rollout
-from tests.support.tiny import END
+from nemo_aligner.testing.tiny_models import END
 
 
 def test_only_the_models_own_turns_are_in_the_loss(tiny_hf):

@@ -16,10 +16,10 @@ from nemo_aligner.loading.model_scale import rms_of_model
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.resolver.learning_rate import learning_rates
 from nemo_aligner.resolver.resolve import resolve
+from nemo_aligner.testing.tiny_models import convert_on_cpu
 from nemo_aligner.weight_scale import coarse, weight_rms
 from tests.support.commands import DATA, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.resolving import request_of
-from tests.support.tiny import convert_on_cpu
 from tests.support.training_runs import scalars
 
 LR, SFT_LR = "model.optim.lr", "model.rs.sft_lr"

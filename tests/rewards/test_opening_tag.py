@@ -520,7 +520,7 @@ def test_a_run_decides_before_it_samples_and_other_workers_share_that(target):
 @pytest.mark.parametrize("prefix", ["<think>", "<think>\n"])
 def test_learn_accepts_a_doubled_tag(prefix):
     tokenizer, text = ByteTokenizer(TEMPLATES["Qwen3"]), f"<think>\n{RIGHT}"
-    once, twice = training_batch([[user("Sum?")]] * 2, [text, prefix + text], tokenizer, AS_IT_IS, 1).rollouts
+    once, twice = training_batch([[user("Sum?")]] * 2, [text, prefix + text], tokenizer, AS_IT_IS).rollouts
     assert once.response.tolist() == twice.response.tolist()
 
 

@@ -25,10 +25,10 @@ from nemo_aligner.rewards.functions.scoring import Scores
 from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.wire import TensorSpec
+from nemo_aligner.testing.tiny_models import END, TEXTS
 from tests.support.launch import ForkedScript, environment
 from tests.support.ports import free_port
 from tests.support.serving import MODEL, bytes_column, client, server_process, tokens_request, wait_until_ready
-from tests.support.tiny import END, TEXTS
 
 SECONDS = TensorSpec("seconds", (1,), np.float64)
 SCRIPTS = Path(__file__).parents[2] / "examples/nlp/gpt"

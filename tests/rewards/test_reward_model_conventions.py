@@ -23,9 +23,10 @@ from nemo_aligner.rewards.graders.classifier import RewardModel
 from nemo_aligner.rewards.reward_models.inputs import InputOptions, ModelInputs
 from nemo_aligner.rewards.reward_models.server import RewardModelServer
 from nemo_aligner.run import serving
+from nemo_aligner.testing.tiny_models import END, convert_on_cpu, tiny_tokenizer
 from tests.support import hub_server
 from tests.support.rounding import TINY_FORWARD, assert_only_rounding
-from tests.support.tiny import END, _tiny_tokenizer, convert_on_cpu, save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +42,7 @@ def chats(before=(USER,)):
 
 def save_decoder(folder, template, pad="<pad>", model_class=transformers.LlamaForSequenceClassification, **config):
     """Its tokenizer begins a text with <s>."""
-    tokenizer = _tiny_tokenizer()
+    tokenizer = tiny_tokenizer()
     tokenizer.add_special_tokens({"bos_token": "<s>", "pad_token": pad})
     tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing(
         single="<s> $A", special_tokens=[("<s>", tokenizer.bos_token_id)]
@@ -181,7 +182,7 @@ def test_encoders_by_name_and_behind_a_server(tmp_path, family, reads, texts):
 
 
 def test_an_encoder_decoder_scores_a_response_that_spells_its_eos_token(tmp_path):
-    tokenizer = _tiny_tokenizer()
+    tokenizer = tiny_tokenizer()
     tokenizer.add_special_tokens({"pad_token": "<pad>"})
     tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing(f"$A {END}", special_tokens=[(END, 0)])
     tokenizer.save_pretrained(tmp_path)
@@ -214,7 +215,7 @@ def test_a_system_message_goes_before_the_question_if_the_template_refuses_it(tm
 
 
 def test_truncation_takes_the_oldest_text_first_and_keeps_the_template():
-    tokenizer = _tiny_tokenizer()
+    tokenizer = tiny_tokenizer()
     tokenizer.chat_template = TURNS
     inputs = ModelInputs(tokenizer, 48, InputOptions(truncate=True))
 
@@ -231,7 +232,7 @@ def test_truncation_takes_the_oldest_text_first_and_keeps_the_template():
 
 
 def test_truncation_does_not_bring_in_the_templates_own_system_prompt():
-    tokenizer = _tiny_tokenizer()
+    tokenizer = tiny_tokenizer()
     tokenizer.chat_template = "{% if messages[0].role != 'system' %}" + "default " * 9 + "{% endif %}" + TURNS
     chat = chats((SYSTEM, USER))[1]
     length = len(tokenized_chat(tokenizer, chat)["input_ids"])

@@ -14,8 +14,8 @@ from nemo_aligner.generation.environments import Opening, Outcome
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.tool_chat import ToolChat, Turn
 from nemo_aligner.rollout import Prompt, Rollout
+from nemo_aligner.testing.tiny_models import END
 from nemo_aligner.workers.failure import Failure
-from tests.support.tiny import END
 
 TEMPLATE = (
     "{% for message in messages %}{{ message['role'] + ': ' + message['content'] + '" + END + "' }}{% endfor %}"

@@ -6,7 +6,8 @@ import transformers
 from packaging.version import Version
 from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoModelForCausalLM
 
-from tests.support.tiny import convert_on_cpu, load_actor, save_tiny_llama
+from nemo_aligner.testing.tiny_models import convert_on_cpu
+from tests.support.tiny import load_actor, save_tiny_llama
 
 LAYERS = ["sliding_attention", "full_attention"]
 EXPERTS = {"num_experts": 8, "num_experts_per_tok": 3}

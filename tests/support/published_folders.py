@@ -8,8 +8,9 @@ import sentencepiece
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import MISTRAL_WORDS
+from nemo_aligner.testing.tiny_models import END
 from tests.support.texts import CORPUS, TEXTS
-from tests.support.tiny import END, save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 SIZE = 900
 TEMPLATE = "{% for m in messages %}{{ m.role }}: {{ m.content }}{{ eos_token }}{% endfor %}assistant:"

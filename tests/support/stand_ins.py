@@ -6,10 +6,11 @@ from pathlib import Path
 import torch
 import transformers
 
+from nemo_aligner.testing.tiny_models import SIZES, convert_on_cpu
 from tests.support.families import MODELS
 from tests.support.files import read
 from tests.support.launch import REPOSITORY
-from tests.support.tiny import SIZES, convert_on_cpu, save_tiny_llama
+from tests.support.tiny import save_tiny_llama
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 

@@ -1,51 +1,22 @@
 """A tiny Llama model with its own tokenizer, and the actor restored from it."""
 
-import copy
-import subprocess
-import sys
 from pathlib import Path
 
 import torch
 from omegaconf import OmegaConf, open_dict
 from safetensors.torch import load_file
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
-from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+from transformers import LlamaConfig, LlamaForCausalLM
 
-END = "<|endoftext|>"
-TEXTS = [
-    "the quick brown fox jumps over the lazy dog and the dog sleeps in the sun",
-    "a good answer is short and kind and it ends where it should",
-    "one two three four five six seven eight nine ten",
-]
-SIZES = {
-    "vocab_size": 384, "hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 4, "num_attention_heads": 4,
-    "num_key_value_heads": 2, "max_position_embeddings": 128, "initializer_range": 0.2, "tie_word_embeddings": True,
-    "bos_token_id": 0, "eos_token_id": 0,
-}  # fmt: skip
+from nemo_aligner.testing.tiny_models import END, random_model, save_tokenizer, sizes_for
 
 OFTEN_CONSTANT = ("bias", "q_norm.weight", "k_norm.weight", "linear_attn.norm.weight", "mixer.norm.weight", "mixer.D")
-
-
-def sizes_for(config_class) -> dict:
-    """Those that the family has: a GPT-2 has no groups, for example."""
-    of_family = config_class()
-    of_family.allow_global_per_layer_attribute_access = True
-    return {key: value for key, value in SIZES.items() if hasattr(of_family, key)}
 
 
 def save_tiny_llama(
     folder: Path, seed: int = 0, model_class=LlamaForCausalLM, config_class=LlamaConfig, **config
 ) -> Path:
-    """Write a random Llama (4 layers, hidden 64, 4 heads in 2 groups) and a byte-level tokenizer to `folder`.
-
-    Other families have other classes. Norms and biases, which transformers starts with ones and zeros, are random too
-    where there are others than a Llama's.
-
-    The tokenizer has fewer entries than the model's vocabulary, as padded models do.
-    """
-    save_tokenizer(folder)
-    torch.manual_seed(seed)
-    model = model_class(config_class(**{**sizes_for(config_class), **copy.deepcopy(config)}))
+    """Write a tiny Llama of four layers, or a model of another family, with float32 weights and no chat template."""
+    model = random_model(model_class, config_class, seed, **{**sizes_for(config_class), **config})
     has_random_norms = config_class.model_type.startswith(("gemma4", "lfm"))
     with torch.no_grad():
         for name, buffer in model.named_buffers():
@@ -60,26 +31,13 @@ def save_tiny_llama(
             if name.endswith("k_norm.weight") and config_class.model_type.startswith("gemma4"):
                 parameter.mul_(len(parameter) ** -0.5)  # as in the published models, whose scores have no other scale
     model.save_pretrained(folder)
-    return folder
+    return save_tokenizer(folder)
 
 
 def as_torch_file(folder: Path) -> None:
     """Replace the safetensors file by a pytorch_model.bin, which transformers 5 does not write."""
     torch.save(load_file(folder / "model.safetensors"), folder / "pytorch_model.bin")
     (folder / "model.safetensors").unlink()
-
-
-def convert_on_cpu(folder: Path, path: Path) -> Path:
-    """Write the `.nemo` archive of a Hugging Face folder; in another process, if this one uses a GPU."""
-    from nemo_aligner import device
-    from nemo_aligner.convert.hf_to_nemo import convert
-
-    if device.on_cpu():
-        convert(folder, path)
-    else:
-        script = Path(__file__).parents[2] / "examples/nlp/gpt/convert_hf_to_nemo.py"
-        subprocess.run([sys.executable, script, "--input", folder, "--output", path], check=True)
-    return path
 
 
 def save_gpt2_like(tiny_hf: Path, path: Path, **overrides) -> Path:
@@ -114,25 +72,6 @@ def save_gpt2_like(tiny_hf: Path, path: Path, **overrides) -> Path:
     model.cfg.perform_initialization = True  # as the converter leaves it
     model.save_to(str(path))
     return path
-
-
-def save_tokenizer(folder: Path) -> Path:
-    _tiny_tokenizer().save_pretrained(folder)
-    return folder
-
-
-def _tiny_tokenizer() -> PreTrainedTokenizerFast:
-    tokenizer = Tokenizer(models.BPE())
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    trainer = trainers.BpeTrainer(
-        vocab_size=320,
-        special_tokens=[END],
-        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
-        show_progress=False,
-    )
-    tokenizer.train_from_iterator(TEXTS, trainer)
-    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token=END, eos_token=END, pad_token=END)
 
 
 def rs_config(**overrides) -> dict:

@@ -8,7 +8,7 @@ from tokenizers import Regex, Tokenizer, decoders, models, normalizers, pre_toke
 from transformers import PreTrainedTokenizerFast
 
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
-from tests.support.tiny import TEXTS
+from nemo_aligner.testing.tiny_models import TEXTS
 
 END = "<|endoftext|>"
 LEARNED = [*TEXTS, *['<answer>42</answer>\n\nHe said: "no."\nSTOP'] * 9]

@@ -10,8 +10,9 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from nemo_aligner.testing.tiny_models import END
 from tests.support.launch import SCRIPT, environment, run_forked
-from tests.support.tiny import END, load_actor
+from tests.support.tiny import load_actor
 
 G, N, K, NUM_VAL = 2, 3, 2, 3
 # So many of the tokenizer's 320 tokens end a response that about every second response ends within 8 tokens.

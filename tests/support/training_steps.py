@@ -53,7 +53,7 @@ def training_step(actor, batch, micro_batch_size=1):
     actor.prepare_for_training_step()
     loss, metrics = actor.get_loss_and_metrics(batch, forward_only=False)
     actor.finish_training_step()
-    assert metrics == {"loss": loss}
+    assert metrics == {"loss": loss, **({"nll": pytest.approx(loss, rel=5e-6)} if actor.has_own_loss else {})}
     return loss, {name: parameter.grad.clone() for name, parameter in actor.model.named_parameters()}
 
 

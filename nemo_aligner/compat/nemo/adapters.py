@@ -54,7 +54,7 @@ def add_lora_(model, cfg: DictConfig, linears: Mapping[str, str]) -> None:
         linears: name of an adapter -> the attribute of its linear layer.
     """
     from megatron.core import parallel_state
-    from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import swap_mcore_mixin
+    from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import NLPAdapterModelMixin, swap_mcore_mixin
     from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
 
     def add_to(path, module, name, adapter_cfg, mixins):
@@ -79,7 +79,7 @@ def add_lora_(model, cfg: DictConfig, linears: Mapping[str, str]) -> None:
         dense.num_moe_experts = None
     model._check_and_add_adapter = add_to
     try:
-        model.add_adapter(LoraPEFTConfig(dense))
+        NLPAdapterModelMixin.add_adapter(model, LoraPEFTConfig(dense))
     finally:
         del model._check_and_add_adapter
 

@@ -23,7 +23,6 @@ _OF_RUNS = (
     "model.rs",
     "model.data",
     "model.optim.sched",
-    "model.global_batch_size",
 )
 _USED = (
     *(
@@ -46,7 +45,6 @@ _ARGUMENTS = {
     "model.rs.environment": "give respond or sample the arguments environment, tools, max_turns and tools_timeout_s",
     "model.rs.num_rollouts_per_prompt": "give respond or sample the argument n",
     "model.optim.sched": "give learn the argument lr",
-    "model.global_batch_size": "learn takes one step on all its responses",
     "model.data.seq_length": "give respond or sample the argument max_length",
 }
 UNUSED_PARAMS = ("add_BOS", "all_probs", "compute_logprob")  # NeMo's, among the sampling parameters

@@ -41,20 +41,15 @@ def response_texts(rollouts: Sequence[Rollout], tokenizer: TokenizerSpec, end_st
 
 
 def training_batch(
-    prompts: Iterable, responses: Iterable[str], tokenizer: TokenizerSpec, form: RecordForm, micro_batch_size: int
+    prompts: Iterable, responses: Iterable[str], tokenizer: TokenizerSpec, form: RecordForm
 ) -> RolloutBatch:
     """Tokenize the prompts and responses that were passed to the policy's `learn`, and return them as a batch.
 
-    The chat template renders the answer to a chat. Raise ValueError if the responses do not fill whole micro-batches;
-    unusable prompts or responses raise ConfigError, TypeError or ValueError.
+    The chat template renders the answer to a chat. Unusable prompts or responses raise ConfigError, TypeError or
+    ValueError.
     """
     tokenized = tokenized_prompts(prompts, tokenizer, form)
     texts = texts_of(responses, len(tokenized))
-    if len(texts) % micro_batch_size:
-        raise ValueError(
-            f"{len(texts)} responses cannot be split into micro-batches of {micro_batch_size}; give a "
-            "multiple of that, or load the policy with model.micro_batch_size=1"
-        )
     targets = Targets(tokenizer)
     rollouts = [
         Rollout(prompt, targets.of_answer(prompt, assistant_message(_with_one_tag(text))).response, is_end=True)

@@ -1,6 +1,8 @@
 """Switch a NeMo GPT model to inference and back."""
 
+import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 import torch
 from megatron.core import ModelParallelConfig
@@ -44,6 +46,17 @@ def switch_off_O2_in_float32(cfg: DictConfig) -> None:
             cfg.megatron_amp_O2 = False
 
 
+@contextlib.contextmanager
+def evaluating(model: Any) -> Iterator[None]:
+    """Put the model into eval mode within the context, and afterwards into the mode that it had."""
+    restore = set_train if model.training else set_eval
+    set_eval(model)
+    try:
+        yield
+    finally:
+        restore(model)
+
+
 class InferenceMode:
     """Switches a model's activation checkpointing and sequence parallelism off for inference, and restores them after.
 
@@ -72,6 +85,15 @@ class InferenceMode:
             setattr(owner, name, value)
         self._before = None
         set_train(self._model)
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Be prepared for inference within the context, and afterwards as before."""
+        with evaluating(self._model), contextlib.ExitStack() as stack:
+            if self._before is None:
+                self.enter()
+                stack.callback(self.leave)
+            yield
 
     def _switches(self) -> Iterator[tuple[object, dict]]:
         modules = [module for chunk in self._model.get_model_module_list() for module in chunk.modules()]

@@ -1,4 +1,4 @@
-"""LoRA adapters of a GPT model: adding them, sharding for megatron-core's checkpoints, loading from `.nemo` archives.
+"""LoRA adapters of a GPT model: finding them, sharding for megatron-core's checkpoints, loading from `.nemo` archives.
 
 An archive of adapters has NeMo's format: their config, and one weights file for each model-parallel rank of the run
 that wrote it. They can be restored in any other parallel layout: the shards are joined and split again.
@@ -21,7 +21,6 @@ from omegaconf import DictConfig
 
 from nemo_aligner.checkpoint.archive import opened
 from nemo_aligner.checkpoint.weights import FILE, read_weights
-from nemo_aligner.compat.nemo.adapters import add_lora_
 from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.lora_settings import PEFT_KEY, check_is_lora
@@ -50,21 +49,6 @@ class Adapter:
     @property
     def linear(self) -> torch.nn.Module:
         return getattr(self.parent, LINEARS[self.name])
-
-
-def add_adapters_(model, cfg: DictConfig, restore_from_path: str | None = None, key: str = PEFT_KEY) -> None:
-    """Freeze the model and add adapters as configured in `cfg.peft.lora_tuning`, new or with weights from an archive.
-
-    Raises:
-        ConfigError: naming `key` and the archive, if it does not hold these adapters.
-    """
-    add_lora_(model, cfg, LINEARS)
-    is_first_stage = parallel_state.is_pipeline_first_stage(ignore_virtual=True)
-    if cfg.get("activations_checkpoint_granularity") == "full" and is_first_stage:
-        # Recomputation needs an input that requires a gradient; the output of a frozen embedding does not.
-        model.get_model_module_list()[0].embedding.register_forward_hook(_require_gradient)
-    if restore_from_path is not None:
-        load_adapters_(model, restore_from_path, key)
 
 
 def adapters_of(model) -> Iterator[Adapter]:
@@ -166,11 +150,6 @@ def read_adapters(path: str | Path, key: str = PEFT_KEY) -> dict[str, torch.Tens
                 for name, tensor in weights.items():
                     shards.setdefault(_shift_layer(name, first_layer), []).append(tensor)
     return {name: _join(parts, name, cfg) for name, parts in shards.items()}
-
-
-def _require_gradient(module, args, output: torch.Tensor) -> None:
-    if torch.is_grad_enabled():
-        output.requires_grad_()
 
 
 # ---- names

@@ -21,7 +21,11 @@ def check_peft(cfg: DictConfig) -> None:
     Raises:
         ConfigError: one line with the key, its value and the fix.
     """
-    model = cfg.model
+    check_adapters(cfg.model)
+
+
+def check_adapters(model: DictConfig) -> None:
+    """Do the checks of `check_peft` on the config's section `model`."""
     peft = PeftSettings.of(model.get("peft"), "model.peft")
     if peft.peft_scheme != "lora":
         return
@@ -42,7 +46,7 @@ def check_peft(cfg: DictConfig) -> None:
         check_multiple(size, {"model.tensor_model_parallel_size": tensor_size})
     _check_stages(lora, model)
     if peft.restore_from_path is not None:
-        _check_same(stored_lora_config(peft.restore_from_path), model, f"{PEFT_KEY}: {peft.restore_from_path}")
+        check_same_adapters(stored_lora_config(peft.restore_from_path), model, f"{PEFT_KEY}: {peft.restore_from_path}")
 
 
 def _check_model(lora: LoraSettings, model: DictConfig) -> None:
@@ -128,7 +132,8 @@ def check_same_model(stored: DictConfig, model: DictConfig, where: str) -> None:
             )
 
 
-def _check_same(stored: DictConfig, model: DictConfig, where: str) -> None:
+def check_same_adapters(stored: DictConfig, model: DictConfig, where: str) -> None:
+    """Raise ConfigError unless the stored adapters have the model sizes, layers, rank and alpha of `model`."""
     check_same_model(stored, model, where)
     ours = _stored(model).shapes
     for key, value in _stored(stored).shapes.items():

@@ -1,170 +1,204 @@
-"""The policy's loss, the masked negative log-likelihood, and its pipeline steps for packed and padded micro-batches.
+"""Turns the policy's `token_losses` into the loss and the metrics of a global batch, in packed or padded micro-batches.
 
-Shapes: B sequences, S their padded length.
+Megatron averages the losses of all micro-batches and replicas. Each is scaled so that this average is the mean over the
+trained tokens of the global batch.
+
+Shapes: B sequences, S their padded length, T the trained tokens of a micro-batch.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
+import functools
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Protocol, TypeAlias
 
 import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.collectives import over_ranks
-from nemo_aligner.layers.packing import Pack, rows_of
+from nemo_aligner.layers.packing import Pack
 from nemo_aligner.models.nlp.gpt import passes
-from nemo_aligner.rollout import is_intact, sequence_weights
+from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
+from nemo_aligner.models.nlp.gpt.token_columns import TokenColumns
+from nemo_aligner.tensors import to_device_async
 
+# The loss of each trained token, with or without metrics.
+TokenLosses: TypeAlias = torch.Tensor | tuple[torch.Tensor, Mapping[str, torch.Tensor | float]]
+# For each metric, a sum and the number of its terms.
+Totals = dict[str, tuple[torch.Tensor, float]]
 # A pipeline stage's output, and the function that turns the last stage's output into the loss and its metrics.
-StepResult = tuple[torch.Tensor, Callable[[torch.Tensor], tuple[torch.Tensor, dict[str, torch.Tensor]]]]
+StepResult = tuple[torch.Tensor, Callable[[torch.Tensor], tuple[torch.Tensor, dict]]]
+# The key under which a padded micro-batch collects the metrics of `token_losses`, past any override's own report.
+_TOTALS = "_token_totals"
+
+
+class Policy(passes.PipelineModel, Protocol):
+    """The part of `MegatronGPTRSModel` that the loss uses."""
+
+    def token_losses(self, logprobs: torch.Tensor, columns: Mapping[str, torch.Tensor]) -> TokenLosses: ...
+
+
+def batch_metrics(
+    policy: Policy, packed: passes.PackedPasses, share: BatchShare, forward_only: bool
+) -> dict[str, float]:
+    """Run the pipeline schedule over a batch, and return the means of "loss", "nll" and the policy's own metrics.
+
+    Collective over the job; all ranks get the result.
+    """
+    if packed.is_enabled():
+        step_for = functools.partial(_packed_step, policy, share)
+        results = packed.run(share.rows(), share.width, share.max_packs, step_for, forward_only)
+        return _global_means([totals for _, totals in results])
+    step = _with_totals(policy.get_actor_forward_output_and_loss_func(), share)
+    size = policy.cfg.micro_batch_size
+    return _global_means(passes.run_schedule(policy, step, share.micro_batches(), share.width, size, forward_only))
 
 
 def masked_loss(
-    logprobs: torch.Tensor,
-    weights: torch.Tensor,
-    num_loss_tokens: torch.Tensor | None,
-    num_microbatches: int,
-    per_micro_batch: bool,
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return a micro-batch's loss, the weighted negative log-likelihood (NLL), and its unweighted, detached NLL.
-
-    Both are float32 scalars. Megatron averages over micro-batches and replicas. The loss is scaled so that this
-    average is the mean over all loss tokens of the global batch.
+    logprobs: torch.Tensor, weights: torch.Tensor, policy: Policy, columns: TokenColumns
+) -> tuple[torch.Tensor, Totals]:
+    """Return the weighted sum of the policy's token losses, a float32 scalar, and the totals of its metrics and "nll".
 
     Args:
-        logprobs, weights: float32 of the same shape; a weight is the mask's entry times the sequence's weight.
-        num_loss_tokens: the sum of the global batch's mask. With None, the weights of the replicas' current
-            micro-batches are summed, which takes a collective.
-        per_micro_batch: take the mean over this micro-batch's tokens instead (`rs.loss_normalization=micro_batch`).
+        logprobs, weights: float32 [T]; a weight is the mask's entry times the sequence's weight.
+
+    Raises:
+        ValueError: if `token_losses` returns another shape, or a metric with a reserved name.
     """
-    if per_micro_batch:
-        scale, count = 1, weights.sum()
-    else:
-        scale = num_microbatches * parallel_state.get_data_parallel_world_size()
-        count = _sum_over_replicas([weights]) if num_loss_tokens is None else num_loss_tokens
+    totals: Totals = {"nll": (-logprobs.detach().sum(), len(logprobs))}
+    if len(logprobs) == 0:  # many reductions, such as a maximum, are undefined without a token
+        return logprobs.sum(), totals
+    result = policy.token_losses(logprobs, columns)
+    losses, metrics = result if isinstance(result, tuple) else (result, {})
+    method = f"{type(policy).__name__}.token_losses"
+    if not isinstance(losses, torch.Tensor) or losses.shape != logprobs.shape:
+        found = list(losses.shape) if isinstance(losses, torch.Tensor) else losses
+        raise ValueError(
+            f"{method} must return one loss per token, [{len(logprobs)}], not {found!s:.60}; the library takes the mean"
+        )
+    for name, metric in metrics.items():
+        values = torch.as_tensor(metric).detach()
+        if name in ("loss", "nll"):
+            raise ValueError(f"{method} returns a metric {name!r}, which the library reports itself; rename it")
+        if values.shape not in ((), logprobs.shape):
+            raise ValueError(
+                f"{method} must return the metric {name!r} as one value per token, [{len(logprobs)}], or as their "
+                f"mean, not as {list(values.shape)}"
+            )
+        totals[name] = values.expand(len(logprobs)).sum(dtype=torch.float64), len(logprobs)
+    return (losses.float() * weights).sum(), totals
 
-    def mean(terms: torch.Tensor) -> torch.Tensor:
-        # A product with the mask would turn an infinite log-probability outside it into NaN.
-        return -torch.where(weights != 0, terms, 0.0).sum() * scale / count.clamp(min=1)
 
-    return mean(logprobs * weights), mean(logprobs.detach())
-
-
-def padded_step(policy: passes.PipelineModel, data_iterator: Iterator[dict], model: Callable) -> StepResult:
+def padded_step(policy: Policy, data_iterator: Iterator[dict], model: Callable) -> StepResult:
     """Run the next padded micro-batch through this pipeline stage, and return the output and the loss function.
 
-    The micro-batch comes from `BatchShare.micro_batches`, or has only `response_tokens` and `mask`.
+    The micro-batch comes from `BatchShare.micro_batches`. One that has only `response_tokens` and `mask` is this
+    replica's whole share of the global batch.
     """
     microbatch = next(data_iterator)
     inputs = passes.stage_inputs(policy, microbatch)
 
     def loss_func(logits: torch.Tensor) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-        logprobs = passes.target_logprobs(policy, logits, inputs["response_tokens"])
-        loss, nll = masked_loss(
-            logprobs.float(),
-            inputs["mask"].float(),
-            microbatch.get("num_loss_tokens"),
-            microbatch.get("num_microbatches", 1),
-            passes.is_loss_per_micro_batch(policy),
-        )
-        report = {"loss": _mean_over_replicas(loss.detach().clone())}
-        return loss, {**report, "nll": nll} if microbatch.get("is_weighted") else report
+        mask = microbatch["mask"].cpu().float()
+        rows, positions = mask.nonzero(as_tuple=True)
+        trained = to_device_async(rows * mask.size(1) + positions, current_device())
+        logprobs = passes.target_logprobs(policy, logits, inputs["response_tokens"]).float().flatten()[trained]
+        weights = inputs["mask"].float().flatten()[trained]
+        total, totals = masked_loss(logprobs, weights, policy, TokenColumns(microbatch, rows, positions))
+        microbatch.get(_TOTALS, {}).update(totals)
+        scale, count = _normalization(policy, microbatch)
+        loss = total * scale / count
+        reported, replicas = loss.detach().clone(), parallel_state.get_data_parallel_group()
+        torch.distributed.all_reduce(reported, group=replicas)
+        return loss, {"loss": reported / replicas.size()}
 
     return passes.forward_padded(policy, model, inputs), loss_func
 
 
-def packed_step(policy: passes.PipelineModel, num_loss_tokens: torch.Tensor, num_packs: int) -> Callable:
+def _normalization(policy: Policy, microbatch: Mapping) -> tuple[float, float]:
+    """Return the factor and the divisor of a padded micro-batch's summed loss. It may take a collective."""
+    if "loss_scale" in microbatch:
+        return microbatch["loss_scale"], microbatch["num_loss_tokens"]
+    own, replicas = microbatch["mask"].float().sum().item(), parallel_state.get_data_parallel_group()
+    if passes.is_loss_per_micro_batch(policy):
+        return 1, own or 1
+    return replicas.size(), over_ranks("SUM", own, replicas) or 1
+
+
+def _with_totals(step: Callable, share: BatchShare) -> Callable:
+    """Return a padded pipeline step, which may be an override's, wrapped so that its loss function reports `Totals`."""
+
+    def wrapped_step(data_iterator: Iterator[dict], *arguments: Any) -> StepResult:
+        totals: Totals = {}
+        microbatch = next(data_iterator) | {_TOTALS: totals}
+        is_filler = microbatch["num_rows"] == 0
+        output, loss_func = step(iter([microbatch]), *arguments)
+
+        def wrapped_loss_func(logits: torch.Tensor) -> tuple[torch.Tensor, Totals]:
+            loss, report = loss_func(logits)  # also for a filler, since it may have collectives
+            if is_filler:  # a mean over its mask would be NaN
+                loss, report = logits[..., :0].float().sum(), {}
+            loss = _scalar(loss, "the loss") * share.filler_factor  # a new tensor, which the schedule divides in place
+            own = {name: (_scalar(value, f"the metric {name!r}").detach(), 1.0) for name, value in report.items()}
+            return loss, totals | own | _loss_total(loss, share.num_microbatches)
+
+        return output, wrapped_loss_func
+
+    return wrapped_step
+
+
+def _scalar(value: torch.Tensor | float, what: str) -> torch.Tensor:
+    tensor = torch.as_tensor(value)
+    if tensor.numel() != 1:
+        raise ValueError(
+            f"the loss function of get_actor_forward_output_and_loss_func must return {what} as one number, not as "
+            f"{list(tensor.shape)}"
+        )
+    return tensor.reshape(())
+
+
+def _packed_step(policy: Policy, share: BatchShare, num_packs: int) -> Callable:
     """Return a forward step function for Megatron's pipeline schedule, for `num_packs` packed micro-batches.
 
-    The step runs the next pack, and returns the stage's output and the loss function. It starts no collective, because
-    replicas differ in their numbers of packs.
+    The step starts no collective, because replicas differ in their numbers of packs.
     """
 
     def step(data_iterator: Iterator[Pack], model: torch.nn.Module) -> StepResult:
-        pack = next(data_iterator).to(current_device())
+        on_cpu = next(data_iterator)
+        pack = on_cpu.to(current_device())
 
-        def loss_func(logprobs: torch.Tensor) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-            per_micro_batch = passes.is_loss_per_micro_batch(policy)
-            loss, nll = masked_loss(logprobs, pack.weights_R, num_loss_tokens, num_packs, per_micro_batch)
-            return loss, {"loss": loss.detach().clone(), "nll": nll}
+        def loss_func(logprobs: torch.Tensor) -> tuple[torch.Tensor, Totals]:
+            total, totals = masked_loss(logprobs, pack.weights_R, policy, TokenColumns(share.batch, *on_cpu.in_batch))
+            scale, count = float(num_packs * parallel_state.get_data_parallel_world_size()), share.num_loss_tokens
+            if passes.is_loss_per_micro_batch(policy):
+                scale, count = share.filler_factor, on_cpu.weights_R.sum().item()
+            loss = total * scale / (count or 1)
+            return loss, totals | _loss_total(loss, num_packs)
 
         return passes.forward_packed(policy, model, pack), loss_func
 
     return step
 
 
-def check_batch_size(batch: Mapping, num_microbatches: int, micro_batch_size: int) -> None:
-    """Raise ValueError unless the batch has exactly `num_microbatches * micro_batch_size` rows."""
-    if (size := len(rows_of(batch))) != num_microbatches * micro_batch_size:
-        raise ValueError(
-            f"a batch of {size} rows cannot be split into {num_microbatches} micro-batches of "
-            f"model.micro_batch_size={micro_batch_size}"
-        )
+def _loss_total(loss: torch.Tensor, num_microbatches: int) -> Totals:
+    """Return a micro-batch's share of "loss", in which each replica counts once, whatever its number of packs."""
+    return {"loss": (loss.detach().double() / num_microbatches, 1 / num_microbatches)}
 
 
-class BatchShare:
-    """This replica's share of a global batch, as `get_loss_and_metrics` takes it. Collective over the replicas.
+def _global_means(reports: list[Totals]) -> dict[str, float]:
+    """Return each metric's mean over the `reports` of all ranks; 0 if it has no terms. Collective over the job.
 
-    Attributes:
-        width: S.
-        num_loss_tokens: the sum of all replicas' masks, a float32 scalar on the device.
-
-    Raises:
-        ValueError: for a negative mask, malformed weights, or weights together with a loss `per_micro_batch`.
+    Only the last pipeline stage has reports. Its tensor-parallel ranks have the same ones, which changes no mean.
     """
-
-    def __init__(self, batch: Mapping, per_micro_batch: bool):
-        self._batch, self._rows = batch, rows_of(batch)
-        self.width: int = batch.width if is_intact(batch) else batch["response_tokens"].size(1)
-        self.num_loss_tokens = _sum_over_replicas(mask for _, mask in self._rows)
-        self._weights = sequence_weights(batch)
-        self._is_weighted = over_ranks("MAX", int(self._weights is not None), parallel_state.get_data_parallel_group())
-        if self._is_weighted and per_micro_batch:
-            raise ValueError("a batch with weights needs model.rs.loss_normalization=global_batch")
-
-    def rows(self) -> passes.Rows:
-        """Return a pair for each sequence, for sequence packing: its tokens, and its loss mask times its weight."""
-        if self._weights is None:
-            return self._rows
-        return [(tokens, mask * weight) for (tokens, mask), weight in zip(self._rows, self._weights, strict=True)]
-
-    def micro_batches(self, count: int) -> list[dict[str, Any]]:
-        """Split the batch into `count` consecutive padded micro-batches, with the sequence weights in their masks."""
-        tokens, masks = self._batch["response_tokens"], self._batch["mask"]
-        if self._weights is not None:
-            masks = masks.cpu() * self._weights[:, None]
-        shared = {"num_loss_tokens": self.num_loss_tokens, "num_microbatches": count, "is_weighted": self._is_weighted}
-        parts = zip(tokens.chunk(count), masks.chunk(count), strict=True)
-        return [{"response_tokens": part, "mask": mask, **shared} for part, mask in parts]
-
-    def global_metrics(self, reports: list[dict[str, torch.Tensor]]) -> dict[str, float]:
-        """Return the mean "loss" over micro-batches and replicas, and the mean "nll" if the batch has weights.
-
-        `reports` has the last pipeline stage's metrics for each micro-batch. Collective over the job; all ranks get the
-        result.
-        """
-        return {name: _global_mean(reports, name) for name in (("loss", "nll") if self._is_weighted else ("loss",))}
+    gathered: list = [None] * torch.distributed.get_world_size()
+    own = {name: (total.item(), count) for name, (total, count) in _summed(reports).items()}
+    torch.distributed.all_gather_object(gathered, own)
+    return {name: total / (count or 1) for name, (total, count) in _summed(gathered).items()}
 
 
-def _global_mean(reports: list[dict[str, torch.Tensor]], name: str) -> float:
-    """Return a metric's mean over micro-batches and replicas; NaN if a subclass's loss does not report the metric."""
-    mean = torch.zeros((), dtype=torch.float32, device=current_device())
-    if reports:
-        missing = mean + torch.nan
-        mean = torch.stack([report.get(name, missing).reshape(()) for report in reports]).mean()
-    mean = _mean_over_replicas(mean)
-    torch.distributed.broadcast(mean, torch.distributed.get_world_size() - 1)  # that rank is on the last stage
-    return mean.item()
-
-
-def _mean_over_replicas(value: torch.Tensor) -> torch.Tensor:
-    """Return the mean of `value` over the data-parallel replicas. `value` itself is overwritten with the sum."""
-    torch.distributed.all_reduce(value, group=parallel_state.get_data_parallel_group())
-    return value / parallel_state.get_data_parallel_world_size()
-
-
-def _sum_over_replicas(masks: Iterable[torch.Tensor]) -> torch.Tensor:
-    own = sum(mask.sum(dtype=torch.float64).item() for mask in masks)
-    count = torch.tensor(own, dtype=torch.float64, device=current_device())
-    torch.distributed.all_reduce(count, group=parallel_state.get_data_parallel_group())
-    return count.float()
+def _summed(reports: list[dict[str, Any]]) -> dict[str, Any]:
+    sums: dict[str, Any] = {}
+    for report in reports:
+        for name, (total, count) in report.items():
+            total_so_far, count_so_far = sums.get(name, (0.0, 0))
+            sums[name] = total_so_far + total, count_so_far + count
+    return sums

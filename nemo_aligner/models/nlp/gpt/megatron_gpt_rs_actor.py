@@ -4,15 +4,17 @@ Shapes: B sequences, P the padded prompt length, S the padded sequence length, V
 """
 
 import contextlib
+import copy
+import dataclasses
 import functools
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
 from megatron.core import parallel_state
 from megatron.core.dist_checkpointing.mapping import ShardedStateDict
-from megatron.core.num_microbatches_calculator import get_num_microbatches
+from megatron.core.distributed import DistributedDataParallel
 from nemo.collections.nlp.models.language_modeling.megatron_gpt_model import MegatronGPTModel
 from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import NLPAdapterModelMixin
 from nemo.utils.exp_manager import StatelessTimer
@@ -26,8 +28,6 @@ from nemo_aligner.device import current_device, on_cpu
 from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.distributed.seeds import seed_process
 from nemo_aligner.environments.pool import having_tools
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.need import Need
@@ -40,16 +40,25 @@ from nemo_aligner.layers.masks import dense_attention_inputs
 from nemo_aligner.layers.mixture_layer import check_gathered, mixtures_of
 from nemo_aligner.log import log
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
-from nemo_aligner.models.nlp.gpt import direct_use, inference_limits, loss
+from nemo_aligner.models.nlp.gpt import (
+    actor_config,
+    direct_use,
+    inference_limits,
+    logprobs,
+    lora_setup,
+    loss,
+    own_optimizer,
+)
+from nemo_aligner.models.nlp.gpt.batch_checks import checked_prompts
+from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
 from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
-from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, fill_missing_keys, switch_off_O2_in_float32
+from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.length_strategy import generate_arguments, respond_by_generate
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
-from nemo_aligner.models.nlp.gpt.passes import PackedPasses, is_loss_per_micro_batch, run_schedule
+from nemo_aligner.models.nlp.gpt.passes import PackedPasses, is_loss_per_micro_batch, vocab_size
 from nemo_aligner.models.nlp.gpt.random_streams import RandomStreams
 from nemo_aligner.models.nlp.gpt.reference import ReferenceWeights
-from nemo_aligner.models.nlp.gpt.response_logprobs import response_logprobs
 from nemo_aligner.models.settings import ModelSettings, TrainingSettings
 from nemo_aligner.optim import gradients
 from nemo_aligner.optim.offload import OptimizerOffload
@@ -63,15 +72,17 @@ from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 
 
 class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
-    """A Megatron GPT policy for rejection sampling. `cfg` is the config's section `model`, including `rs`.
+    """A Megatron GPT policy for rejection sampling. `cfg` is the section `model`; its `rs` may be partial.
 
     1. Inference with length tracking. `infer` samples responses and reports where each one ended. The generation
        engine tracks the lengths itself. If a subclass overrides `generate`, `infer` calls that instead, with a
        `TrackLengthGPTModelTextGenerationStrategy`, which ends responses by the same rules.
-    2. The loss. `get_loss_and_metrics` runs the masked negative log-likelihood through Megatron's pipeline schedule.
+    2. The loss. `get_loss_and_metrics` runs `token_losses`, by default the negative log-likelihood, through Megatron's
+       pipeline schedule.
     3. Offloading. A distributed optimizer's Adam state moves to the host while the KV cache needs the GPU memory.
     4. The lifecycle. A `prepare_*` and a `finish_*` hook surround each phase, and they trigger the offloading:
 
+        optimizer = model.get_optimizer()
         model.prepare_for_inference()  # offloads the Adam state
         rollouts = model.infer({"text": prompts, "length": prompt_lengths})
         model.finish_inference()
@@ -88,9 +99,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     """
 
     def __init__(self, cfg: DictConfig, trainer: Trainer):
-        if cfg.get("rs") is None:
-            raise ConfigError("model.rs is missing; take this section from configs/gpt_rs_actor.yaml")
-        fill_missing_keys(cfg)
+        given_lengths = dict(OmegaConf.select(cfg, "rs.length_params") or {})
+        actor_config.fill_defaults(cfg)
         switch_off_O2_in_float32(cfg)
         virtual_stages.choose_messages(cfg)
         with virtual_stages.built_without_O2(self, cfg):
@@ -101,11 +111,12 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.to_offload_adam_states = cfg.rs.offload_adam_states
         self.trains_with_sequence_parallel = bool(settings.sequence_parallel)  # inference switches it off in `cfg`
         self.resets = {key: getattr(settings.data, key) for key in ("reset_position_ids", "reset_attention_mask")}
-        self._length_params = cast(dict, OmegaConf.to_container(cfg.rs.length_params, resolve=True))
-        self._sampling_params = cast(dict, OmegaConf.to_container(cfg.rs.sampling_params, resolve=True))
+        self._rs_as_read = actor_config.read_rs(self.cfg, self.tokenizer)
+        self._length_params = copy.deepcopy(self._rs_as_read["length_params"])
+        self._sampling_params = copy.deepcopy(self._rs_as_read["sampling_params"])
         validation = cfg.rs.get("val_sampling_params") or {}
         self.val_sampling_params = {key: value for key, value in validation.items() if value is not None}
-        self.direct_settings = DirectSettings()
+        self.direct_settings = DirectSettings(**given_lengths)
         self.rs_trainer_state: dict[str, int] | None = None  # these three are stored by `on_save_checkpoint`
         self.rs_extra_state: dict[str, str] = {}
         self.rs_settings: dict | None = None
@@ -119,6 +130,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._sample_calls = SampleCalls()
         self._reference: ReferenceWeights | None = None
         self._is_saving_archive = False
+        self._is_optimizer_only_for_learn = False
         self.seed_sampling()
 
     # 1. Inference with length tracking
@@ -127,6 +139,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     @torch.no_grad()
     def infer(self, inference_batch: dict, check: Callable[[], object] | None = None) -> dict[str, torch.Tensor]:
         """Generate one response per prompt. All ranks of a replica call it together, with the same batch.
+
+        It samples with the current values of `cfg.rs.sampling_params` and `cfg.rs.length_params`.
 
         Args:
             inference_batch: `text` int64 [B, at least P], right-padded prompts, and `length` int64 [B], on any device.
@@ -139,18 +153,20 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             `is_end` bool [B], false for a response that was truncated at `max_length` tokens.
 
         Raises:
-            ValueError: if a prompt is empty, or too long for a learned position table.
+            ValueError: for a malformed batch; if a prompt is empty, or too long for a learned position table.
+            ConfigError: for a wrong value in those two sections.
             FloatingPointError: if logits are NaN or infinite.
         """
-        lengths = inference_batch["length"].tolist()
-        prompts = [Prompt(ids[:length]) for ids, length in zip(inference_batch["text"].cpu(), lengths, strict=True)]
+        prompts = list(map(Prompt, checked_prompts(inference_batch, self.tokenizer, vocab_size(self))))
+        self._begin_sampling()
         stream_ids = self._random_streams.next_ids(len(prompts), inference_batch.get("rollout_id"))
         inference_limits.check_lengths(prompts, self.length_params["max_length"], self.cfg, self.transformer_config)
-        if is_overridden(self.generate):  # through TrackLengthGPTModelTextGenerationStrategy
-            rollouts = respond_by_generate(self, prompts)
-        else:
-            random_numbers = self._random_streams.draw(stream_ids, self.length_params["max_length"])
-            rollouts = self._rollout_generator.respond(prompts, random_numbers, check)
+        with self._inference_mode.entered():
+            if is_overridden(self.generate):  # through TrackLengthGPTModelTextGenerationStrategy
+                rollouts = respond_by_generate(self, prompts)
+            else:
+                random_numbers = self._random_streams.draw(stream_ids, self.length_params["max_length"])
+                rollouts = self._rollout_generator.respond(prompts, random_numbers, check)
         batch = RolloutBatch(rollouts, self.tokenizer.eos_id)
         names = ("response_tokens", "response_lengths", "prompt_lengths", "is_end")
         return {name: batch[name].to(current_device()) for name in names}
@@ -189,46 +205,94 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """The number of prompt tokens that leaves room for a response of `max_length` tokens."""
         return inference_limits.longest_prompt(self.cfg, max_length)
 
+    @contextlib.contextmanager
+    def sampling_by(self, changes: Mapping, max_length: int | None = None, min_length: int = 0) -> Iterator[None]:
+        self._follow_config()
+        as_read = self._rs_as_read
+        try:
+            with super().sampling_by(changes, max_length, min_length):
+                yield
+        finally:
+            self._rs_as_read = as_read  # what was read within the context has gone into temporary copies
+
+    def _begin_sampling(self) -> None:
+        self._sample_calls.finish_earlier()
+        lora_setup.check_has_adapters(self, changes_or_saves=False)
+        self._follow_config()
+
+    def _follow_config(self) -> None:
+        """Apply a script's changes of `cfg.rs` since the last call. Raises ConfigError as `read_rs` does."""
+        earlier, now = self._rs_as_read, actor_config.read_rs(self.cfg, self.tokenizer, self._rs_as_read)
+        lengths = actor_config.changes(earlier["length_params"], now["length_params"])
+        self._length_params.update(lengths)
+        self._sampling_params.update(actor_config.changes(earlier["sampling_params"], now["sampling_params"]))
+        self.direct_settings, self._rs_as_read = dataclasses.replace(self.direct_settings, **lengths), now
+
     # 2. The loss, through Megatron's pipeline schedule
+
+    @overridable
+    def token_losses(self, logprobs: torch.Tensor, columns: Mapping[str, torch.Tensor]) -> loss.TokenLosses:
+        """Return the loss of each trained token of a micro-batch; override this to train with a loss of your own.
+
+        It runs on the last pipeline stage, packed or padded, and never without a token. A sequence's tokens are
+        consecutive, and all in one call. It must not use collectives, nor depend on weights except through `logprobs`.
+
+        Args:
+            logprobs: float32 [T] on the device, in nats at temperature 1, with gradients.
+            columns: the batch's other entries, each as [T] on the device. They may have one value per sequence, [B] or
+                [B, 1], or the shape of the mask. `response_tokens` has the ids of the trained tokens.
+
+        Returns:
+            The losses [T], or a pair of these and a dict of metrics, each [T] or a mean over these tokens. The library
+            multiplies the losses by the mask and the weights, and averages all over the global batch's trained tokens.
+        """
+        return -logprobs
 
     @overridable
     def get_loss_and_metrics(self, batch: Mapping, forward_only: bool) -> tuple[float, dict]:
         """Run forward, and backward unless `forward_only`, over this replica's share of a global batch. Collective.
 
         Args:
-            batch: `response_tokens` int64 [B, S] and `mask` float [B, S - 1] on the CPU, for `get_num_microbatches()`
-                micro-batches of `cfg.micro_batch_size`; with packing, a `RolloutBatch` may have any size. Optional
-                `weights`, float [B] of either sign, scale each sequence's terms of the loss, but not the denominator.
+            batch: right-padded `response_tokens` int64 [B, S], and `mask` [B, S - 1], which is 1 where the next token
+                is trained on. B is any number, also 0, and may differ between replicas. Optional `weights`, float [B]
+                of either sign, scale each sequence's terms of the loss, but not the denominator. Other entries are
+                columns for `token_losses`.
 
         Returns:
-            The mean loss per masked token of the global batch, and {"loss": the same}, equal on all ranks. With
-            weights, "nll" is the loss with 1 for every nonzero weight. Gradients accumulate.
+            The mean loss per trained token of the global batch, and a dict with the same as "loss" and with the metrics
+            of an override; equal on all ranks. With weights or another loss, "nll" is the mean negative log-likelihood
+            of the trained tokens. Gradients accumulate.
 
         Raises:
-            ValueError: for a wrong B, a negative mask, malformed weights, or weights with a loss per micro-batch.
+            ValueError: for a malformed batch, or weights with a loss per micro-batch.
+            ConfigError, RuntimeError: if the config's adapters or its distributed optimizer have not been built, or if
+                the gradients would be lost in another way.
             torch.OutOfMemoryError: without a retry, which would discard the gradients that the caller has accumulated.
         """
-        num_microbatches, size = get_num_microbatches(), self.cfg.micro_batch_size
-        is_packing = self._packed_passes.is_enabled()
-        if not (is_packing and isinstance(batch, RolloutBatch)):
-            loss.check_batch_size(batch, num_microbatches, size)
+        self._follow_config()
+        lora_setup.check_has_adapters(self, changes_or_saves=not forward_only)
+        share = BatchShare(self, batch)
+        if not forward_only:
+            own_optimizer.check_can_step(self, self._is_optimizer_only_for_learn)
+            gradients.optimizer_of(self).begin_backward()
         gradients.set_sync_funcs(self, forward_only)
-        share = loss.BatchShare(batch, is_loss_per_micro_batch(self))
-        if is_packing:
-            step_for = functools.partial(loss.packed_step, self, share.num_loss_tokens)
-            results = self._packed_passes.run(share.rows(), share.width, num_microbatches, step_for, forward_only)
-            reports = [report for _, report in results]
-        else:
-            step = self.get_actor_forward_output_and_loss_func()
-            reports = run_schedule(self, step, share.micro_batches(num_microbatches), share.width, size, forward_only)
-        metrics = share.global_metrics(reports)
+        metrics = loss.batch_metrics(self, self._packed_passes, share, forward_only)
+        if not (share.is_weighted or self.has_own_loss):
+            del metrics["nll"]  # it equals the loss
         return metrics["loss"], metrics
 
     @overridable
     def get_actor_forward_output_and_loss_func(self) -> Callable:
-        """The pipeline step `f(data_iterator, model) -> (output, loss_func)` of a padded micro-batch.
+        """Return the pipeline step `f(data_iterator, model) -> (output, loss_func)`; override it to get all logits.
 
-        The output is vocab-parallel logits [micro-batch size, S, V / TP] on the last stage, else hidden states.
+        `next(data_iterator)` is a padded micro-batch of M = `cfg.micro_batch_size` rows: a dict with its rows of each
+        column, and with `response_tokens` int64 [M, S] and `mask` float32 [M, S - 1] on the CPU. The mask includes the
+        batch's weights. Rows after the first `num_rows` are fillers, whose mask is 0.
+
+        The output is vocab-parallel logits [M, S, V / TP] on the last pipeline stage, else hidden states. On that
+        stage, `loss_func(output)` returns a scalar loss and a dict of scalar metrics, which are averaged over the
+        micro-batches of all replicas. For a mean over the global batch's tokens, multiply a masked sum by the
+        micro-batch's `loss_scale`, and divide it by its `num_loss_tokens`.
         """
         return functools.partial(loss.padded_step, self)
 
@@ -238,9 +302,21 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         mask, position_ids = dense_attention_inputs(tokens, self.tokenizer.eos_id, **self.resets)
         return mask, torch.ones_like(tokens, dtype=torch.float32), position_ids
 
+    def token_logprobs(self, batch: Mapping) -> torch.Tensor:
+        """Return the trained tokens' log-probabilities under the current weights, such as for an importance ratio.
+
+        `batch` and the errors are those of `get_loss_and_metrics`. Collective. The result is float32 [B, S - 1] on the
+        CPU, in nats at temperature 1, without dropout or gradients, and 0 where the mask is 0.
+        """
+        lora_setup.check_has_adapters(self, changes_or_saves=False)
+        return logprobs.token_logprobs(self, self._packed_passes, batch)
+
+    def mean_nll(self, batch: Mapping) -> float:
+        return logprobs.mean_nll(self, self._packed_passes, batch)
+
     def response_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
         """Each response's log-probability in nats, at temperature 1. Collective; call it outside inference."""
-        return response_logprobs(self, self._packed_passes, rollouts)
+        return logprobs.response_logprobs(self, self._packed_passes, rollouts)
 
     def reference_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
         """As `response_logprobs`, with the initial weights. Raises RuntimeError without `rs.selection.kl_penalty`."""
@@ -257,7 +333,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     @property
     def has_own_loss(self) -> bool:  # type: ignore[override]
-        return is_overridden(self.get_loss_and_metrics, self.get_actor_forward_output_and_loss_func)
+        return is_overridden(self.token_losses, self.get_loss_and_metrics, self.get_actor_forward_output_and_loss_func)
 
     # 3. Offloading of the Adam state
 
@@ -304,6 +380,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def prepare_for_inference(self) -> None:
         """Switch off dropout, activation checkpointing and sequence parallelism, and offload. May be repeated."""
+        self._begin_sampling()
         self._inference_mode.enter()
         self.offload_adam_states()
         for mixture in mixtures_of(self.get_model_module_list()):
@@ -328,17 +405,32 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def prepare_for_training_step(self) -> None:
         """Switch to training mode and prepare the gradient buffers. The caller zeroes the gradients."""
+        own_optimizer.check_can_step(self, self._is_optimizer_only_for_learn)
         gradients.prepare_for_training_step(self, zero_grad=False)
 
     def finish_training_step(self) -> None:
         """Reduce the gradients across ranks, and wait for a prefetched Adam state."""
+        own_optimizer.check_can_step(self, self._is_optimizer_only_for_learn)
         gradients.grad_reductions(self)
         if not self._adam_state.is_streamed:
             self.onload_adam_states()
 
     def finish_training(self) -> None:
         """Finish the parameter all-gather. The Adam state stays on the GPU until inference needs the memory."""
-        gradients.optimizer_of(self).finish_param_sync()
+        if self._optimizer is not None:
+            gradients.optimizer_of(self).finish_param_sync()
+
+    def get_optimizer(self) -> torch.optim.Optimizer:
+        """Return the optimizer that `cfg.optim` describes, which the first call builds. Collective; add adapters first.
+
+        In bf16 it has float32 master weights, and the hooks offload the state of a distributed one. Its learning rate
+        is constant; attach any torch scheduler in place of `optim.sched`. `learn` uses the same optimizer.
+
+        Raises:
+            ConfigError: if it needs Apex, or if the config's LoRA adapters have not been added.
+        """
+        self._is_optimizer_only_for_learn = False
+        return own_optimizer.build_optimizer(self) if self._optimizer is None else self._optimizer
 
     def seed_step(self, step: int) -> None:
         """Reseed Python, NumPy and torch, so that dropout and rewards draw the same numbers in a resumed run."""
@@ -352,6 +444,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def respond(self, prompts: Iterable, n: int = 1, **settings: Any) -> list[list[str]]:
         """The texts of `n` responses to each prompt. Arguments and errors are those of `sample`."""
+        self._begin_sampling()
         end_strings = settings.get("end_strings", self.sampling_params["end_strings"])
         rollouts = self.sample(prompts, n, **settings)
         return [direct_use.response_texts(of_prompt, self.tokenizer, end_strings) for of_prompt in rollouts]
@@ -386,6 +479,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             TypeError, ConfigError: for an unknown sampling parameter; for a wrong value or an unusable prompt.
         """
         batches = [[each] for each in direct_use.tokenized_prompts(prompts, self.tokenizer, self.direct_settings.form)]
+        self._begin_sampling()
         max_length = self.direct_settings.max_length if max_length is None else max_length
 
         def groups() -> Generator[list[Rollout], None, None]:
@@ -429,24 +523,23 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             relative_lr: in place of `lr`, the rate as a multiple of the weights' RMS; `megatron-rs train` uses 1e-4.
 
         Raises:
-            ValueError: if `micro_batch_size` does not divide the batch, or both rates are given.
+            ValueError: if there is no response, or both rates are given.
             ConfigError: if the chat template refuses the batch.
         """
         if relative_lr is not None:
             if lr is not None:
                 raise ValueError("lr and relative_lr both set the learning rate; give one of them")
             lr = relative_lr * self._weight_rms
-        size, num_replicas = self.cfg.micro_batch_size, parallel_state.get_data_parallel_world_size()
-        batch = direct_use.training_batch(prompts, responses, self.tokenizer, self.direct_settings.form, size)
-        if self._optimizer is None:
-            if self.use_mcore_dist_optim:  # it needs the gradient buffers, which in a run Lightning's strategy creates
-                self.setup_mcore_distributed_parallel()
-            self.configure_optimizers()
-        for group in self._optimizer.param_groups:
+        batch = direct_use.training_batch(prompts, responses, self.tokenizer, self.direct_settings.form)
+        is_only_for_learn = self._optimizer is None or self._is_optimizer_only_for_learn
+        optimizer = self.get_optimizer()
+        for group in optimizer.param_groups:
             group["lr"] = group["lr"] if lr is None else lr
         self.prepare_for_training()
-        gradients.configure_batch_sizes(size, len(batch.rollouts) * num_replicas, num_replicas)
-        loss_before, _, _ = optimizer_step(self, self._optimizer, batch, max_norm)
+        try:
+            loss_before, _, _ = optimizer_step(self, optimizer, batch, max_norm)
+        finally:
+            self._is_optimizer_only_for_learn = is_only_for_learn
         self.finish_training()
         return loss_before
 
@@ -463,16 +556,18 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             self.tokenizer = build_packed_tokenizer(self)
         set_end_ids(self.tokenizer, self.cfg)
         log.info(beginning_in_words(self.tokenizer))
-        end_strings = self.cfg.rs.sampling_params.end_strings
-        check_end_strings(end_strings, self.tokenizer, key="model.rs.sampling_params.end_strings")
+        actor_config.read_rs(self.cfg, self.tokenizer)  # to report a mistake before the layers are built
 
     def setup_mcore_distributed_parallel(self) -> None:
+        if isinstance(self.model[0], DistributedDataParallel):
+            return
         with open_dict(self.cfg):  # NeMo has two names for this option
             self.cfg.optim.setdefault("overlap_param_gather", self.cfg.optim.get("overlap_param_sync", False))
         super().setup_mcore_distributed_parallel()
 
     def setup_megatron_optimization(self, optim_config: dict) -> Any:
-        settings = super().setup_megatron_optimization(optim_config)
+        of_adamw = {"weight_decay": 0.01, "betas": (0.9, 0.999)}  # NeMo has no defaults for these
+        settings = super().setup_megatron_optimization({**of_adamw, **optim_config})
         settings.clip_grad = 0.0  # `optimizer_step` clips the gradients, as for all other optimizers
         settings.adam_eps = optim_config.get("eps", settings.adam_eps)
         return settings
@@ -484,7 +579,17 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         first["params"] += [x for group in others if group.get("is_expert") for x in group["params"]]
         self._optimizer_param_groups: tuple = (first, *(group for group in others if not group.get("is_expert")))
 
+    def get_parameters_with_grad(self) -> list[torch.Tensor]:
+        if self._optimizer_param_groups is None:  # a script steps an optimizer of its own
+            return [parameter for parameter in self.parameters() if parameter.grad is not None]
+        return super().get_parameters_with_grad()
+
     def configure_optimizers(self) -> Any:
+        lora_setup.check_has_adapters(self, changes_or_saves=True)
+        own_optimizer.check_can_build(self)
+        self._is_optimizer_only_for_learn = False
+        if self.use_mcore_dist_optim:  # it needs the gradient buffers, which in a run Lightning's strategy has created
+            self.setup_mcore_distributed_parallel()
         # At this point the LoRA adapters exist, and no checkpoint has replaced the initial weights yet.
         if OmegaConf.select(self.cfg, "rs.selection.kl_penalty") and self._reference is None:
             self._reference = ReferenceWeights(x for chunk in self.get_model_module_list() for x in chunk.parameters())
@@ -518,9 +623,46 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         checkpoint.update(rs_trainer=self.rs_trainer_state, rs_extra_state=self.rs_extra_state)
         checkpoint.update(rs_settings=self.rs_settings, rs_version=__version__)
 
+    @property
+    def has_time_limit_per_run(self) -> bool:
+        """Whether NeMo's exp_manager was given `max_time_per_run`."""
+        return any(isinstance(each, StatelessTimer) for each in getattr(self._trainer, "callbacks", ()))
+
+    # LoRA and saving: the methods of NeMo's adapter mixin
+
+    def add_adapter(self, peft_cfgs: Any) -> None:
+        """Freeze the model and add the LoRA adapters of a `LoraPEFTConfig`, from `cfg.peft.restore_from_path` if set.
+
+        Raises:
+            ConfigError: for another PEFT method, or settings that do not suit the model.
+            RuntimeError: if the model has adapters or an optimizer already.
+        """
+        lora_setup.add_adapters_(self, lora_setup.peft_section(self, peft_cfgs))
+
+    def load_adapters(self, filepath: str | Path, peft_cfgs: Any = None, map_location: Any = None) -> None:
+        """Load the adapters of a `.nemo` archive from any parallel layout, and add them first if the model has none.
+
+        `map_location` has no effect. Raises ConfigError if the archive holds other adapters than the model has.
+        """
+        lora_setup.restore_adapters_(self, str(filepath), peft_cfgs)
+        self._reload_master_weights()
+
+    def load_state_dict(self, state_dict: dict, strict: bool = True) -> None:
+        """Load a result of `state_dict`, which with LoRA has only the adapters. All keys must match."""
+        if self.use_peft:
+            lora_setup.load_adapter_state_(self, state_dict)
+        else:
+            super().load_state_dict(state_dict, strict)
+        self._reload_master_weights()
+
+    def _reload_master_weights(self) -> None:
+        """Pass new weights on to the optimizer, whose next step would otherwise bring back the old ones."""
+        if gradients.optimizer_of(self).reload_weights():
+            self.dither_master_weights()
+
     def sharded_state_dict(self, prefix: str = "") -> ShardedStateDict | None:
         """With LoRA, only the adapters; and None during `save_to`, so that NeMo writes its adapter format."""
-        if not (self.use_peft and self.setup_complete):
+        if not self.use_peft:
             return super().sharded_state_dict(prefix=prefix)
         return None if self._is_saving_archive else sharded_adapters(self)
 
@@ -529,14 +671,10 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def save_to(self, save_path: str) -> None:
         """Atomically write a `.nemo` archive of the model, or of its adapters. Collective, as is an OSError."""
+        lora_setup.check_has_adapters(self, changes_or_saves=True)
         self._is_saving_archive = True
         try:
             with writing_atomically(Path(save_path), self) as staged:
                 super().save_to(str(staged))
         finally:
             self._is_saving_archive = False
-
-    @property
-    def has_time_limit_per_run(self) -> bool:
-        """Whether NeMo's exp_manager was given `max_time_per_run`."""
-        return any(isinstance(each, StatelessTimer) for each in getattr(self._trainer, "callbacks", ()))

@@ -32,6 +32,7 @@ class PipelineModel(Protocol):
 
     cfg: Any
     tokenizer: Any
+    padded_vocab_size: int
     model: torch.nn.Module | list[torch.nn.Module]
     model_parallel_config: ModelParallelConfig
     resets: dict[str, bool]
@@ -110,6 +111,11 @@ def target_logprobs(policy: PipelineModel, logits: torch.Tensor, tokens: torch.T
     """Return the log-probability of each token but the first, [B, S - 1], from vocab-parallel logits."""
     logits = without_padding(logits, policy.cfg.get("unpadded_vocab_size"))
     return from_parallel_logits_to_logprobs(logits, tokens, higher_stability=True)
+
+
+def vocab_size(policy: PipelineModel) -> int:
+    """Return the number of token ids that the model has a logit for."""
+    return policy.cfg.get("unpadded_vocab_size") or policy.cfg.get("override_vocab_size") or policy.padded_vocab_size
 
 
 def is_loss_per_micro_batch(policy: PipelineModel) -> bool:

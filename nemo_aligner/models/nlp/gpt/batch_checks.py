@@ -1,0 +1,109 @@
+"""Checks the form of the tensors that a script passes to `infer` and `get_loss_and_metrics`.
+
+Shapes: B sequences, P the padded prompt length, S the padded sequence length.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+_PAD_ON_THE_RIGHT = 'pad on the right, as the tokenizer does with padding_side="right"'
+
+
+def checked_prompts(batch: Mapping, tokenizer: Any, vocab_size: int) -> list[torch.Tensor]:
+    """Return the prompts of a batch for `infer` without their padding, each int64 [length] on the CPU.
+
+    Raises:
+        ValueError: if `text` or `length` is missing or malformed, or a prompt is padded on the left.
+    """
+    text, lengths = _integers(batch, "text", "B", "P"), _integers(batch, "length", "B")
+    width = text.size(1)
+    if len(lengths) != len(text) or ((lengths < 0) | (lengths > width)).any():
+        raise ValueError(
+            f"the batch's length must count the tokens of each row of text {list(text.shape)}, but it is "
+            f"{lengths.tolist()!s:.80}"
+        )
+    is_padding = torch.isin(text, torch.tensor([0, *_padding_ids(tokenizer)])) | (text < 0)
+    for row, length in enumerate(lengths.tolist()):
+        if 0 < length < width and is_padding[row, : width - length].all() and not is_padding[row, -1]:
+            raise ValueError(f"row {row} of the batch's text is padded on the left; {_PAD_ON_THE_RIGHT}")
+    _check_ids(text[torch.arange(width) < lengths[:, None]], "text", vocab_size)
+    return [ids[:length] for ids, length in zip(text, lengths.tolist(), strict=True)]
+
+
+def checked_rows(batch: Mapping, tokenizer: Any, vocab_size: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return a training batch's `response_tokens`, int64 [B, S], and its `mask`, float32 [B, S - 1], on the CPU.
+
+    Raises:
+        ValueError: if either is missing or malformed, if the mask reaches past the batch's `response_lengths`, or if a
+            row is padded on the left.
+    """
+    tokens, mask = _integers(batch, "response_tokens", "B", "S"), _tensor(batch, "mask").float()
+    _check_ids(tokens, "response_tokens", vocab_size)
+    expected = [len(tokens), tokens.size(1) - 1]
+    if list(mask.shape) != expected:
+        raise ValueError(
+            f"the batch's mask is {list(mask.shape)}, but must be {expected}: entry t says whether token t + 1 of "
+            "response_tokens is trained on. Use create_mask, or drop the first column of a mask over the tokens"
+        )
+    if not mask.isfinite().all():
+        raise ValueError("the batch's mask has NaN or infinite values; it must be 1 for trained tokens, otherwise 0")
+    is_trained = mask != 0
+    lengths = batch.get("response_lengths")
+    if isinstance(lengths, torch.Tensor) and lengths.numel() == len(tokens):
+        is_past_end = torch.arange(1, tokens.size(1)) >= lengths.cpu().reshape(-1, 1)
+        for row in _rows_with(is_trained & is_past_end):
+            raise ValueError(
+                f"row {row} of the batch's mask trains on padding, past its response_lengths; these lengths include "
+                "the prompt, and entry t of the mask belongs to token t + 1"
+            )
+    for row in _rows_with(is_trained & _is_left_padded(batch, tokens, is_trained, tokenizer)[:, None]):
+        raise ValueError(f"row {row} of the batch's response_tokens is padded on the left; {_PAD_ON_THE_RIGHT}")
+    return tokens, mask
+
+
+def _is_left_padded(batch: Mapping, tokens: torch.Tensor, is_trained: torch.Tensor, tokenizer: Any) -> torch.Tensor:
+    """Return which rows begin with padding, bool [B].
+
+    An `attention_mask` as in transformers shows that. Otherwise it takes two untrained padding tokens, because a single
+    one may be the BOS token.
+    """
+    attended = batch.get("attention_mask")
+    if isinstance(attended, torch.Tensor) and attended.shape == tokens.shape:
+        return attended[:, 0].cpu() == 0
+    begins_with_padding = torch.isin(tokens[:, :2], torch.tensor(_padding_ids(tokenizer))).all(dim=1)
+    return begins_with_padding & ~is_trained[:, :1].any(dim=1)
+
+
+def _padding_ids(tokenizer: Any) -> list[int]:
+    return [token for token in (tokenizer.eos_id, getattr(tokenizer, "pad_id", None)) if token is not None]
+
+
+def _rows_with(is_found: torch.Tensor) -> list[int]:
+    return is_found.any(dim=1).nonzero().flatten().tolist()
+
+
+def _tensor(batch: Mapping, name: str) -> torch.Tensor:
+    if name not in batch:
+        raise ValueError(f"the batch has no {name!r}; its keys are {list(batch)}")
+    if not isinstance(batch[name], torch.Tensor):
+        raise ValueError(f"the batch's {name} must be a tensor, not a {type(batch[name]).__name__}")
+    return batch[name].detach().cpu()
+
+
+def _integers(batch: Mapping, name: str, *sizes: str) -> torch.Tensor:
+    tensor = _tensor(batch, name)
+    if tensor.dim() != len(sizes) or tensor.is_floating_point() or tensor.dtype == torch.bool:
+        raise ValueError(
+            f"the batch's {name} must be int64 [{', '.join(sizes)}], not {tensor.dtype} {list(tensor.shape)}"
+        )
+    return tensor.long()
+
+
+def _check_ids(ids: torch.Tensor, name: str, vocab_size: int) -> None:
+    for unknown in ids[(ids < 0) | (ids >= vocab_size)][:1].tolist():
+        raise ValueError(
+            f"the batch's {name} has the token id {unknown}, but the model's ids are 0 to {vocab_size - 1}; use the "
+            "model's own tokenizer, and pad with its eos_id"
+        )

@@ -1,0 +1,145 @@
+"""Adds LoRA adapters to the actor, from its config, from NeMo's `LoraPEFTConfig` or from an archive.
+
+Each way records the adapters' settings in the actor's config, so that an archive describes the weights that it holds.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from megatron.core import parallel_state
+from nemo.collections.nlp.modules.common.megatron.adapters.parallel_adapters import AdapterName
+from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
+from omegaconf import OmegaConf, open_dict
+
+from nemo_aligner.compat.nemo.adapters import add_lora_
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.layers.adapters import LINEARS
+from nemo_aligner.models.nlp.gpt.actor_config import fill_defaults, has_lora_scheme
+from nemo_aligner.models.nlp.gpt.lora import adapter_state, load_adapters_
+from nemo_aligner.models.nlp.gpt.lora_settings import (
+    LORA,
+    PEFT_KEY,
+    check_adapters,
+    check_same_adapters,
+    stored_lora_config,
+)
+from nemo_aligner.settings import leaves, plain
+
+_TARGETS = {
+    AdapterName.LORA_KQV_ADAPTER: "attention_qkv",
+    AdapterName.LORA_DENSE_ATTENTION_ADAPTER: "attention_dense",
+    AdapterName.LORA_Hto4H_ADAPTER: "mlp_fc1",
+    AdapterName.LORA_MOE_Hto4H_ADAPTER: "mlp_fc1",
+    AdapterName.LORA_4HtoH_ADAPTER: "mlp_fc2",
+    AdapterName.LORA_MOE_4HtoH_ADAPTER: "mlp_fc2",
+}
+_OF_LOAD_ADAPTERS = "load_adapters"  # in messages, in place of a setting
+
+
+def add_adapters_(model: Any, peft: Mapping) -> None:
+    """Freeze the model and add the adapters that the section `peft` describes, new or from its `restore_from_path`.
+
+    Raises:
+        ConfigError: for settings that do not suit the model, or an archive that does not hold these adapters.
+        RuntimeError: if the model has adapters or an optimizer already.
+    """
+    if model.use_peft:
+        raise RuntimeError("the model has LoRA adapters already; use only one of add_adapter and init_peft, once")
+    if model._optimizer is not None:
+        raise RuntimeError("the model's optimizer would not train new adapters; add them before get_optimizer or learn")
+    cfg = model.cfg.copy()
+    with open_dict(cfg):
+        cfg.peft = peft
+    fill_defaults(cfg)
+    check_adapters(cfg)
+    with open_dict(model.cfg):
+        model.cfg.peft = cfg.peft
+    add_lora_(model, cfg, LINEARS)
+    model.setup_complete = True  # from now on, NeMo's state dicts and archives have only the adapters
+    model.free_spare_memory()  # CUDA graphs of earlier sampling lack the adapters
+    is_first_stage = parallel_state.is_pipeline_first_stage(ignore_virtual=True)
+    if is_first_stage:
+        model.get_model_module_list()[0].embedding.register_forward_hook(_require_gradient)
+    if (path := cfg.peft.get("restore_from_path")) is not None:
+        load_adapters_(model, path)
+
+
+def _require_gradient(embedding: Any, args: tuple, output: torch.Tensor) -> None:
+    """Give activation checkpointing an input that requires a gradient, which a frozen embedding's output does not."""
+    if torch.is_grad_enabled() and embedding.config.recompute_granularity == "full":
+        output.requires_grad_()
+
+
+def peft_section(model: Any, peft_cfgs: Any) -> dict:
+    """Return the model's section `peft`, with the settings of the argument of NeMo's `add_adapter`.
+
+    Raises:
+        ConfigError: for anything but one `LoraPEFTConfig` with fused adapters.
+    """
+    given = peft_cfgs if isinstance(peft_cfgs, list) else [peft_cfgs]
+    if [type(each) for each in given] != [LoraPEFTConfig]:
+        found = ", ".join(type(each).__name__ for each in given)
+        raise ConfigError(f"add_adapter takes one LoraPEFTConfig, not {found}; other PEFT methods are not supported")
+    (config,) = given
+    adapters = config.get_config_dict()
+    if not adapters or adapters.keys() - _TARGETS.keys():
+        raise ConfigError("add_adapter needs a LoraPEFTConfig with target_modules, and with the variant nemo")
+    first = next(iter(adapters.values()))
+    lora = {
+        "target_modules": [_TARGETS[name] for name in adapters],
+        "adapter_dim": first.dim,
+        "alpha": first.alpha,
+        "adapter_dropout": first.dropout,
+        "dropout_position": first.dropout_position,
+        "column_init_method": first.column_init_method,
+        "row_init_method": first.row_init_method,
+        "layer_selection": plain(config.layer_selection),
+        "weight_tying": config.weight_tying,
+    }
+    return {**plain(model.cfg.get("peft") or {}), "peft_scheme": "lora", "lora_tuning": lora}
+
+
+def restore_adapters_(model: Any, path: str, peft_cfgs: Any) -> None:
+    """Load an archive's adapters. A model without any gets those of `peft_cfgs`, or with None those of the archive.
+
+    Raises:
+        ConfigError: if the archive does not hold LoRA adapters of this model, with the same layers, rank and alpha.
+    """
+    stored, where = stored_lora_config(path, _OF_LOAD_ADAPTERS), f"{_OF_LOAD_ADAPTERS}: {path}"
+    if model.use_peft:
+        check_same_adapters(stored, model.cfg, where)
+    else:
+        peft = peft_section(model, peft_cfgs or LoraPEFTConfig(stored)) | {"restore_from_path": None}
+        cfg = model.cfg.copy()
+        OmegaConf.update(cfg, "peft", peft, merge=False, force_add=True)
+        check_same_adapters(stored, cfg, where)
+        add_adapters_(model, peft)
+    load_adapters_(model, path, _OF_LOAD_ADAPTERS)
+
+
+@torch.no_grad()
+def load_adapter_state_(model: Any, state_dict: dict) -> None:
+    """Copy a result of `adapter_state` into this rank's adapters. Raises ValueError if it has other keys or shapes."""
+    own, given = dict[str, Any](leaves(adapter_state(model))), dict[str, Any](leaves(dict(state_dict)))
+    for name in sorted(own.keys() | given.keys()):
+        if name not in own or name not in given or own[name].shape != given[name].shape:
+            raise ValueError(f"the state dict must hold exactly the model's LoRA adapters, but differs in {name}")
+    for name, weight in own.items():
+        weight.copy_(given[name])
+
+
+def check_has_adapters(model: Any, changes_or_saves: bool) -> None:
+    """Raise ConfigError if the config asks for adapters that the model lacks, and the caller's result depends on them.
+
+    New adapters change no output, so they matter only if the caller `changes_or_saves` the weights.
+    """
+    if model.use_peft or not has_lora_scheme(model.cfg):
+        return
+    is_restored = model.cfg.peft.get("restore_from_path") is not None
+    if is_restored or changes_or_saves:
+        raise ConfigError(
+            f"the config has {PEFT_KEY if is_restored else LORA}, but the model has no adapters; call "
+            "model.add_adapter(LoraPEFTConfig(model.cfg)) or init_peft(model, model.cfg) first, or set "
+            "model.peft.peft_scheme=none to use all weights"
+        )

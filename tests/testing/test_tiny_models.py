@@ -1,0 +1,38 @@
+"""The tiny policies that users' tests build."""
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from nemo_aligner.testing import save_tiny_model, tiny_policy
+from tests.support.own_losses import Focal, batch_with_columns, reference
+
+
+@pytest.mark.parametrize("model_type", ["llama", "gpt2", "qwen3"])
+def test_a_policy_of_a_class_equals_its_model_in_transformers(tmp_path, model_type):
+    policy = tiny_policy(Focal, folder=tmp_path, model_type=model_type, num_hidden_layers=2)
+    hf_model = AutoModelForCausalLM.from_pretrained(tmp_path)
+    batch = batch_with_columns(hf_model)
+    assert type(policy) is Focal and policy.cfg.num_layers == 2 and (tmp_path / "model.nemo").is_file()
+    assert policy.get_loss_and_metrics(batch, True)[1] == pytest.approx(reference(Focal, hf_model, batch)[1], rel=5e-6)
+
+
+def test_each_policy_is_new_and_can_chat():
+    first = tiny_policy(None, "model.rs.length_params.max_length=3")
+    before = first.respond(["Hello?"], n=2)
+    assert first.learn(["Hello?"], ["Hi."], lr=0.1) > 0
+    assert tiny_policy(None, "model.rs.length_params.max_length=3").respond(["Hello?"], n=2) == before
+    assert first.respond(["Hello?"], n=2) != before != tiny_policy(seed=1).respond(["Hello?"], n=2, max_length=3)
+
+
+def test_saving_a_model_leaves_the_random_generator_alone(tmp_path):
+    state = torch.get_rng_state()
+    save_tiny_model(tmp_path)
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_mistakes():
+    with pytest.raises(TypeError, match="a llama model has no key 'num_layers'"):
+        tiny_policy(num_layers=2)
+    with pytest.raises(TypeError, match="model_class must be a subclass of MegatronGPTRSModel, not 'trainer"):
+        tiny_policy("trainer.precision=bf16")
