@@ -21,6 +21,7 @@ nav:
           - guides/first_run.md
           - guides/your_task.md
           - guides/python.md
+          - guides/own_loop.md
       - Data:
           - guides/prompts.md
           - guides/sft.md
@@ -79,5 +80,6 @@ nav:
           - reference/flags.md
           - reference/settings.md
           - reference/python_api.md
+          - reference/model_class.md
           - reference/compatibility.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }
