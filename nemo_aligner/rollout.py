@@ -322,6 +322,7 @@ def sequence_weights(batch: Mapping[str, torch.Tensor]) -> torch.Tensor | None:
         raise ValueError("the batch's mask has negative values; pass signed weights as batch['weights'], one per row")
     if "weights" not in batch:
         return None
-    if batch["weights"].shape != batch["mask"].shape[:1] or not batch["weights"].isfinite().all():
+    weights = torch.as_tensor(batch["weights"])
+    if weights.shape != batch["mask"].shape[:1] or not weights.isfinite().all():
         raise ValueError(f"the batch's weights must be {len(batch['mask'])} finite numbers, one per row")
-    return batch["weights"].float().cpu()
+    return weights.detach().float().cpu()

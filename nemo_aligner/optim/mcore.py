@@ -92,6 +92,27 @@ class McoreOptimizer(PlainOptimizer):
                 for master, weight in zip(masters, weights, strict=True):
                     dither_(master, weight, seed, distributed._get_model_param_range_map(weight)["param"].start)
 
+    def make_state_dict_whole(self, offload: OptimizerOffload) -> None:
+        """Add copies of the moments and master weights, which megatron-core leaves to its distributed checkpoints."""
+        wrapper = self.optimizer
+        settings_of, load_settings = wrapper.state_dict, wrapper.load_state_dict
+
+        @offload.on_host()
+        def state_dict() -> dict:
+            return {
+                "settings": settings_of(),
+                "shards": [x.detach().to("cpu", copy=True) for x in self.state_tensors()],
+            }
+
+        @torch.no_grad()
+        def load_state_dict(state: dict) -> None:
+            load_settings(state["settings"])
+            with offload.on_host():
+                for shard, saved in zip(self.state_tensors(), state["shards"], strict=True):
+                    shard.copy_(saved)
+
+        wrapper.state_dict, wrapper.load_state_dict = state_dict, load_state_dict
+
     @contextmanager
     def being_built(self, streams_state: bool) -> Iterator[None]:
         """Free the GPU gradient buffers while the block builds the optimizer, and reallocate them as zeros afterwards.

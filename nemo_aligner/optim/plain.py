@@ -118,6 +118,9 @@ class PlainOptimizer:
             for master, weight in zip(masters, weights, strict=True):
                 dither_(master, weight, seed)
 
+    def make_state_dict_whole(self, offload: OptimizerOffload) -> None:
+        """Have the optimizer's `state_dict` hold all of this rank's state, for a script that saves it itself."""
+
     def being_built(self, streams_state: bool) -> AbstractContextManager:
         """Return the context manager in which the optimizer is created and completed; here it does nothing."""
         return nullcontext()

@@ -16,6 +16,7 @@ import torch
 import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
+from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.device import current_device
 from nemo_aligner.launch.launcher import started_layout
 from nemo_aligner.launch.quiet_terminal import show_only_notes
@@ -33,11 +34,23 @@ SIZES = {
     "num_key_value_heads": 2, "max_position_embeddings": 128, "initializer_range": 0.2, "tie_word_embeddings": True,
     "bos_token_id": 0, "eos_token_id": 0,
 }  # fmt: skip
+# For the families that have these keys, whose defaults are the sizes of published models.
+_FURTHER_SIZES = {
+    "max_position_embeddings": 512, "pad_token_id": 0, "head_dim": 16, "global_head_dim": 16, "num_experts": 4,
+    "num_local_experts": 4, "n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64,
+    "shared_intermediate_size": 64, "shared_expert_intermediate_size": 64, "moe_shared_expert_intermediate_size": 64,
+    "vocab_size_per_layer_input": 384, "hidden_size_per_layer_input": 16, "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4, "linear_key_head_dim": 16, "linear_value_head_dim": 16, "mamba_num_heads": 8,
+    "mamba_n_heads": 8, "mamba_head_dim": 16, "mamba_d_state": 16, "ssm_state_size": 16, "n_groups": 2,
+}  # fmt: skip
+_OF_FAMILIES: dict[str, dict[str, Any]] = {
+    "nemotron_h": {"tie_word_embeddings": False},
+    "granitemoehybrid": {"layer_types": ["mamba", "attention"] * 2},
+}
 _CHAT_TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}" + END + "{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
-_POSITIONS = 512  # a chat takes about one token per character
 _DEFAULTS = ("trainer.precision=32", "model.rs.length_params.max_length=16")
 
 
@@ -61,7 +74,7 @@ def tiny_policy(
 
     Raises:
         TypeError: for another class, or an unknown key of `config`.
-        ConfigError: for a wrong setting, or a model that the library does not support.
+        ValueError, ConfigError: for a model that the library does not support; for a wrong setting.
     """
     from nemo_aligner.run.policy import MegatronGPTRSModel, load_policy
 
@@ -92,12 +105,15 @@ def save_tiny_model(folder: str | Path, model_type: str = "llama", seed: int = 0
         config: overrides of that file, such as `num_hidden_layers=2`.
 
     Raises:
+        ValueError: for a family that the library does not support.
         TypeError: for a key that the family's config does not have.
     """
-    config_class = type(transformers.AutoConfig.for_model(model_type))
+    if model_type not in FAMILIES:
+        raise ValueError(f"model_type={model_type!r} must be one of {', '.join(sorted(FAMILIES))}")
+    config_class = transformers.CONFIG_MAPPING[model_type]
     for key in config.keys() - _known_keys(config_class, list(config)) - {"head_dim"}:  # some derive it unless given
         raise TypeError(f"the config of a {model_type} model has no key {key!r}; give settings as overrides")
-    sizes = {**sizes_for(config_class), "max_position_embeddings": _POSITIONS, "pad_token_id": None, **config}
+    sizes = sizes_for(config_class, SIZES | _FURTHER_SIZES) | _OF_FAMILIES.get(model_type, {}) | config
     with torch.random.fork_rng(devices=[]):
         model = random_model(transformers.AutoModelForCausalLM.from_config, config_class, seed, **sizes)
         for parameter in model.parameters():
@@ -114,9 +130,9 @@ def random_model(build: Callable, config_class: type, seed: int, **config: Any) 
     return build(config_class(**copy.deepcopy(config)))
 
 
-def sizes_for(config_class: type) -> dict[str, Any]:
-    """Return the entries of `SIZES` that a family has; GPT-2, for example, has no groups of heads."""
-    return {key: SIZES[key] for key in _known_keys(config_class, list(SIZES))}
+def sizes_for(config_class: type, sizes: dict[str, Any] = SIZES) -> dict[str, Any]:
+    """Return the entries of `sizes` that a family has; GPT-2, for example, has no groups of heads."""
+    return {key: sizes[key] for key in _known_keys(config_class, list(sizes))}
 
 
 def _known_keys(config_class: type, keys: list[str]) -> list[str]:

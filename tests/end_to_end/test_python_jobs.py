@@ -175,12 +175,14 @@ def test_a_model_class_from_the_script(tiny_nemo, devices):
     def train(scale, model_class="ByReward"):
         script = call(tiny_nemo, max_steps=2, devices=devices, run="run")
         script = script.replace("reward=length,", f"reward=length, model_class={model_class},")
-        Path("script.py").write_text(f"SCALE = {scale}\n{OWN_LOSS}{script}run.metrics.to_json('metrics.json')\n")
+        Path("script.py").write_text(
+            f"SCALE = {scale}\n{OWN_LOSS}{script}run.metrics.ffill().iloc[-1].to_json('metrics.json')\n"
+        )
         return subprocess.run([sys.executable, "script.py"], capture_output=True, text=True)
 
     done = train(scale=0)
     assert done.returncode == 0, done.stdout + done.stderr
-    metrics = {name: list(values.values())[-1] for name, values in json.loads(Path("metrics.json").read_text()).items()}
+    metrics = json.loads(Path("metrics.json").read_text())
     assert metrics["train_optim/loss"] == metrics["train_optim/grad_norm"] == 0 and metrics["train_optim/nll"] > 1
     assert 0 < metrics["train_optim/reward_of_token"] <= 1 and abs(metrics["train_optim/decoding_gap"]) < 1e-4
     assert "the model class has changed" in train(scale=1).stderr

@@ -108,6 +108,32 @@ def test_a_change_that_cannot_apply_is_an_error(restore, key, value, message):
         model.infer(PROMPTS)
 
 
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"peft": {"peft_scheme": "lora", "lora_tuning": {"r": 8}}}, "lora_tuning.r is not a known key"),
+        ({"peft": {"peft_scheme": "lora", "lora_tuning": {"target_modules": ["q_proj"]}}}, "must be 'attention_qkv'"),
+        ({"tensor_model_parallel_size": 2}, "processes=1 must be a multiple of model.tensor_model_parallel_size=2"),
+        ({"micro_batch_size": 3}, "model.global_batch_size=1 must be a multiple of model.micro_batch_size=3"),
+    ],
+)
+def test_a_mistake_is_named_before_the_model_is_built(restore, settings, message):
+    with pytest.raises(ConfigError, match=message):
+        restore(**settings)
+
+
+def test_built_adapters_and_optimizers_do_not_follow_the_config(restore, tmp_path):
+    model = restore()
+    model.add_adapter(LoraPEFTConfig(model.cfg))
+    model.get_optimizer()
+    model.cfg.optim.lr = 0.5
+    with pytest.raises(ConfigError, match=r"model\.optim has changed, .* param_groups"):
+        loss_of(model)
+    model.cfg.peft.lora_tuning.alpha = 1
+    with pytest.raises(ConfigError, match=r"model\.peft\.lora_tuning has changed"):
+        model.save_to(tmp_path / "adapters.nemo")
+
+
 def test_infer_needs_no_hook_and_leaves_the_mode_alone(restore):
     rs = {
         "sampling_params": {"use_greedy": True},
@@ -223,6 +249,33 @@ def test_a_loop_with_a_scheduler_equals_torch(restore, tiny_hf, name):
             scheduler.step()
 
 
+@pytest.mark.parametrize("precision", [{}, BF16], ids=["float32", "bf16"])
+@pytest.mark.parametrize("name", ["adamw", "mcore_distributed_optim"])
+def test_a_loop_resumes_from_state_dicts(restore, tmp_path, name, precision):
+    first, second = (restore(optim={"name": name, **ADAM}, **precision) for _ in range(2))
+    assert len(dict(first.named_parameters())) == 26
+    for _ in range(2):
+        update(first, first.get_optimizer())
+    first.prepare_for_inference()  # which offloads the state
+    torch.save((first.state_dict(), first.get_optimizer().state_dict()), tmp_path / "state.pt")
+    first.finish_inference()
+    weights, state = torch.load(tmp_path / "state.pt")
+    second.load_state_dict(weights)
+    second.get_optimizer().load_state_dict(state)
+    losses = [[update(model, model.get_optimizer()) for _ in range(3)] for model in (first, second)]
+    assert losses[0] == losses[1]
+
+
+def test_the_model_resets_the_gradients_that_its_optimizer_holds(restore):
+    model, norms = restore(**BF16), []
+    model.get_optimizer()
+    for _ in range(2):
+        model.zero_grad()
+        model.get_loss_and_metrics(BATCH, forward_only=False)
+        norms.append(clip_gradients(model, 1e9))
+    assert norms[0] == norms[1] > 0
+
+
 def test_the_distributed_optimizer_loses_no_gradients(restore):
     model = restore(optim={"name": "mcore_distributed_optim"})
     for call in (model.prepare_for_training_step, lambda: model.get_loss_and_metrics(BATCH, False)):
@@ -267,7 +320,8 @@ LEFT_PADDED = {"response_tokens": torch.tensor([[0, 0, 5, 6]]), "mask": torch.te
     [
         ({"mask": torch.ones(4, 9)}, r"mask is \[4, 9\], but must be \[4, 8\]"),
         ({"mask": BATCH["mask"][:3]}, r"mask is \[3, 8\]"),
-        ({"mask": BATCH["mask"] * torch.nan}, "NaN or infinite"),
+        ({"mask": BATCH["mask"] * torch.nan}, "not NaN, infinite or an id"),
+        ({"mask": BATCH["mask"].long() * BATCH["response_tokens"][:, 1:]}, "not NaN, infinite or an id"),
         ({"mask": BATCH["mask"].tolist()}, "mask must be a tensor, not a list"),
         ({"response_tokens": BATCH["response_tokens"].float()}, r"must be int64 \[B, S\], not torch.float32"),
         ({"response_tokens": BATCH["response_tokens"] - 100}, "the token id -95, but the model's ids are 0 to 383"),
@@ -299,6 +353,7 @@ def test_other_dtypes_and_small_masks_give_the_same_loss(shared):
         ([[5, 6]], [[2]], r"length must be int64 \[B\]"),
         ([5, 6], [2], r"text must be int64 \[B, P\]"),
         ([[5, 6, 7], [0, 6, 7]], [3, 2], "row 1 of the batch's text is padded on the left"),
+        ([[5, 6, 7], [0, 0, 7]], [3, 3], "row 1 of the batch's text is padded on the left"),
         ([[5, 999]], [2], "the token id 999"),
     ],
 )

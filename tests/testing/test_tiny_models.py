@@ -4,16 +4,20 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.testing import save_tiny_model, tiny_policy
 from tests.support.own_losses import Focal, batch_with_columns, reference
+from tests.support.tiers import by_tier
 
 
-@pytest.mark.parametrize("model_type", ["llama", "gpt2", "qwen3"])
+@pytest.mark.parametrize(
+    "model_type", by_tier(list(FAMILIES), quick=["llama", "gpt2"], slow=["qwen3_moe", "nemotron_h", "gemma4_text"])
+)
 def test_a_policy_of_a_class_equals_its_model_in_transformers(tmp_path, model_type):
-    policy = tiny_policy(Focal, folder=tmp_path, model_type=model_type, num_hidden_layers=2)
+    policy = tiny_policy(Focal, folder=tmp_path, model_type=model_type)
     hf_model = AutoModelForCausalLM.from_pretrained(tmp_path)
     batch = batch_with_columns(hf_model)
-    assert type(policy) is Focal and policy.cfg.num_layers == 2 and (tmp_path / "model.nemo").is_file()
+    assert type(policy) is Focal and hf_model.num_parameters() < 10**6 and (tmp_path / "model.nemo").is_file()
     assert policy.get_loss_and_metrics(batch, True)[1] == pytest.approx(reference(Focal, hf_model, batch)[1], rel=5e-6)
 
 
@@ -32,6 +36,8 @@ def test_saving_a_model_leaves_the_random_generator_alone(tmp_path):
 
 
 def test_mistakes():
+    with pytest.raises(ValueError, match=r"'gemma3' must be one of .*gemma3_text"):
+        tiny_policy(model_type="gemma3")
     with pytest.raises(TypeError, match="a llama model has no key 'num_layers'"):
         tiny_policy(num_layers=2)
     with pytest.raises(TypeError, match="model_class must be a subclass of MegatronGPTRSModel, not 'trainer"):

@@ -1,21 +1,23 @@
 """The actor's config: the defaults of a partial one, and the changes that a script makes to it after the build."""
 
 import copy
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+import torch
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
 from nemo_aligner.models.nlp.gpt.inference_mode import fill_missing_keys
+from nemo_aligner.models.nlp.gpt.lora_settings import SECTION
 from nemo_aligner.models.settings import LoraSettings
-from nemo_aligner.settings import misspelt, value_at
+from nemo_aligner.settings import check_multiple, misspelt, value_at
 
-# The sections of `rs` that sampling follows, and the keys that are read only when the model is built.
-_FOLLOWED = ("sampling_params", "length_params")
-_FIXED = ("generation", "training", "offload_adam_states")
+# What an actor reads only when it is built.
+READ_AT_BUILD = ("rs.generation", "rs.training", "rs.offload_adam_states")
 
 
 def fill_defaults(cfg: DictConfig) -> None:
@@ -27,14 +29,21 @@ def fill_defaults(cfg: DictConfig) -> None:
         "offload_adam_states": True,
         "forward_micro_batch_size": None,
     }
-    peft = {"peft": {"lora_tuning": _defaults_of(LoraSettings)}} if has_lora_scheme(cfg) else {}
-    _fill(cfg, {"rs": rs, **peft})
+    _fill(cfg, {"rs": rs, "peft": {"peft_scheme": "none", "lora_tuning": _defaults_of(LoraSettings)}})
     fill_missing_keys(cfg)
 
 
-def has_lora_scheme(cfg: DictConfig) -> bool:
-    """Return whether the config asks for LoRA adapters."""
-    return OmegaConf.select(cfg, "peft.peft_scheme") == "lora"
+def check_before_build(cfg: DictConfig, world_size: int) -> None:
+    """Raise ConfigError for mistakes that NeMo would ignore, or report in its own terms, with this many processes."""
+    if cfg.peft.peft_scheme == "lora":
+        LoraSettings.of(cfg.peft.lora_tuning, SECTION)
+    layout = {
+        f"model.{key}": cfg.get(key) or 1 for key in ("tensor_model_parallel_size", "pipeline_model_parallel_size")
+    }
+    started = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+    check_multiple({"the number of processes": max(world_size, started)}, layout)
+    sizes = {"model.micro_batch_size": cfg.micro_batch_size, "replicas": world_size // math.prod(layout.values()) or 1}
+    check_multiple({"model.global_batch_size": cfg.global_batch_size}, sizes)
 
 
 def _defaults_of(section: Any) -> dict[str, Any]:
@@ -52,21 +61,27 @@ def _fill(cfg: DictConfig, defaults: Mapping[str, Any]) -> None:
                 _fill(cfg[key], default)
 
 
-def read_rs(cfg: DictConfig, tokenizer: Any, earlier: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return the parts of `cfg.rs` that the actor keeps a copy of, as plain values.
+def values_at(cfg: DictConfig, keys: Iterable[str]) -> dict[str, Any]:
+    """Return plain copies of the settings with these dotted keys."""
+    return {key: value_at(cfg, key) for key in keys}
 
-    Args:
-        earlier: the result of the previous call, if the model has been built.
+
+def check_unchanged(cfg: DictConfig, as_read: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a setting differs from `as_read`, an earlier result of `values_at`."""
+    for key in changes(as_read, values_at(cfg, as_read)):
+        advice = "set the rate in the optimizer's param_groups" if key == "optim" else "set it before loading the model"
+        raise ConfigError(f"model.{key} has changed, but it is read only once; {advice}")
+
+
+def read_rs(cfg: DictConfig, tokenizer: Any, earlier: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return plain copies of `sampling_params` and `length_params` in `cfg.rs`.
 
     Raises:
-        ConfigError: for a wrong sampling parameter or length, or a change that a built model cannot follow.
+        ConfigError: for a wrong key or value. An `earlier` result is not checked again.
     """
-    values = {key: value_at(cfg.rs, key) for key in (*_FOLLOWED, *_FIXED)}
+    values = values_at(cfg.rs, ("sampling_params", "length_params"))
     if values == earlier:
         return values
-    for key in _FIXED:
-        if earlier is not None and values[key] != earlier[key]:
-            raise ConfigError(f"model.rs.{key} has changed, but it is read only once; set it before loading the model")
     for key, meant in misspelt(values["sampling_params"], _defaults_of(SamplingSettings)):
         advice = f"did you mean {meant}?" if meant else f"there are {', '.join(_defaults_of(SamplingSettings))}"
         raise ConfigError(f"model.rs.sampling_params.{key} is not a known key; {advice}")

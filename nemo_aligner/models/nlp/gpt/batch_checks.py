@@ -26,7 +26,8 @@ def checked_prompts(batch: Mapping, tokenizer: Any, vocab_size: int) -> list[tor
         )
     is_padding = torch.isin(text, torch.tensor([0, *_padding_ids(tokenizer)])) | (text < 0)
     for row, length in enumerate(lengths.tolist()):
-        if 0 < length < width and is_padding[row, : width - length].all() and not is_padding[row, -1]:
+        num_padding = (width - length) or 2  # a length may count the padding; a single such token may be BOS
+        if length > 0 and is_padding[row, :num_padding].all() and not is_padding[row, -1]:
             raise ValueError(f"row {row} of the batch's text is padded on the left; {_PAD_ON_THE_RIGHT}")
     _check_ids(text[torch.arange(width) < lengths[:, None]], "text", vocab_size)
     return [ids[:length] for ids, length in zip(text, lengths.tolist(), strict=True)]
@@ -47,8 +48,8 @@ def checked_rows(batch: Mapping, tokenizer: Any, vocab_size: int) -> tuple[torch
             f"the batch's mask is {list(mask.shape)}, but must be {expected}: entry t says whether token t + 1 of "
             "response_tokens is trained on. Use create_mask, or drop the first column of a mask over the tokens"
         )
-    if not mask.isfinite().all():
-        raise ValueError("the batch's mask has NaN or infinite values; it must be 1 for trained tokens, otherwise 0")
+    if not mask.isfinite().all() or (not batch["mask"].is_floating_point() and (mask > 1).any()):
+        raise ValueError("the batch's mask must be 1 for trained tokens and 0 for others, not NaN, infinite or an id")
     is_trained = mask != 0
     lengths = batch.get("response_lengths")
     if isinstance(lengths, torch.Tensor) and lengths.numel() == len(tokens):

@@ -72,7 +72,7 @@ def adapter_state(model) -> dict:
         chunks[adapter.chunk].update(
             (adapter.prefix + name, weight.detach()) for name, weight in adapter.module.named_parameters()
         )
-    return _by_virtual_stage(chunks)
+    return by_virtual_stage(chunks)
 
 
 def sharded_adapters(model) -> ShardedStateDict:
@@ -86,10 +86,11 @@ def sharded_adapters(model) -> ShardedStateDict:
                 parts[name] = apply_swiglu_sharded_factory(parts[name], ())
         replace_prefix_for_sharding(parts, adapter.prefix, adapter.whole_prefix)
         chunks[adapter.chunk].update(parts)
-    return _by_virtual_stage(chunks)
+    return by_virtual_stage(chunks)
 
 
-def _by_virtual_stage(chunks: list[dict]) -> dict:
+def by_virtual_stage(chunks: list[dict]) -> dict:
+    """Return the state dict of the only model chunk, or with virtual stages all of them under NeMo's names."""
     if parallel_state.get_virtual_pipeline_model_parallel_world_size() is None:
         return chunks[0]
     return {f"model_{number}": chunk for number, chunk in enumerate(chunks)}

@@ -15,16 +15,15 @@ from omegaconf import OmegaConf, open_dict
 from nemo_aligner.compat.nemo.adapters import add_lora_
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.adapters import LINEARS
-from nemo_aligner.models.nlp.gpt.actor_config import fill_defaults, has_lora_scheme
-from nemo_aligner.models.nlp.gpt.lora import adapter_state, load_adapters_
+from nemo_aligner.models.nlp.gpt.actor_config import fill_defaults, values_at
+from nemo_aligner.models.nlp.gpt.lora import load_adapters_
 from nemo_aligner.models.nlp.gpt.lora_settings import (
-    LORA,
     PEFT_KEY,
     check_adapters,
     check_same_adapters,
     stored_lora_config,
 )
-from nemo_aligner.settings import leaves, plain
+from nemo_aligner.settings import plain
 
 _TARGETS = {
     AdapterName.LORA_KQV_ADAPTER: "attention_qkv",
@@ -56,6 +55,7 @@ def add_adapters_(model: Any, peft: Mapping) -> None:
     with open_dict(model.cfg):
         model.cfg.peft = cfg.peft
     add_lora_(model, cfg, LINEARS)
+    model.fixed_settings |= values_at(model.cfg, ("peft.peft_scheme", "peft.lora_tuning"))
     model.setup_complete = True  # from now on, NeMo's state dicts and archives have only the adapters
     model.free_spare_memory()  # CUDA graphs of earlier sampling lack the adapters
     is_first_stage = parallel_state.is_pipeline_first_stage(ignore_virtual=True)
@@ -118,28 +118,19 @@ def restore_adapters_(model: Any, path: str, peft_cfgs: Any) -> None:
     load_adapters_(model, path, _OF_LOAD_ADAPTERS)
 
 
-@torch.no_grad()
-def load_adapter_state_(model: Any, state_dict: dict) -> None:
-    """Copy a result of `adapter_state` into this rank's adapters. Raises ValueError if it has other keys or shapes."""
-    own, given = dict[str, Any](leaves(adapter_state(model))), dict[str, Any](leaves(dict(state_dict)))
-    for name in sorted(own.keys() | given.keys()):
-        if name not in own or name not in given or own[name].shape != given[name].shape:
-            raise ValueError(f"the state dict must hold exactly the model's LoRA adapters, but differs in {name}")
-    for name, weight in own.items():
-        weight.copy_(given[name])
-
-
 def check_has_adapters(model: Any, changes_or_saves: bool) -> None:
     """Raise ConfigError if the config asks for adapters that the model lacks, and the caller's result depends on them.
 
     New adapters change no output, so they matter only if the caller `changes_or_saves` the weights.
     """
-    if model.use_peft or not has_lora_scheme(model.cfg):
+    scheme = OmegaConf.select(model.cfg, "peft.peft_scheme") or "none"
+    if model.use_peft or scheme == "none":
         return
     is_restored = model.cfg.peft.get("restore_from_path") is not None
     if is_restored or changes_or_saves:
+        setting = PEFT_KEY if is_restored else f"model.peft.peft_scheme={scheme}"
         raise ConfigError(
-            f"the config has {PEFT_KEY if is_restored else LORA}, but the model has no adapters; call "
+            f"the config has {setting}, but the model has no adapters; call "
             "model.add_adapter(LoraPEFTConfig(model.cfg)) or init_peft(model, model.cfg) first, or set "
             "model.peft.peft_scheme=none to use all weights"
         )

@@ -48,6 +48,7 @@ from nemo_aligner.models.nlp.gpt import (
     lora_setup,
     loss,
     own_optimizer,
+    state_dicts,
 )
 from nemo_aligner.models.nlp.gpt.batch_checks import checked_prompts
 from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
@@ -101,6 +102,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def __init__(self, cfg: DictConfig, trainer: Trainer):
         given_lengths = dict(OmegaConf.select(cfg, "rs.length_params") or {})
         actor_config.fill_defaults(cfg)
+        actor_config.check_before_build(cfg, trainer.world_size)
         switch_off_O2_in_float32(cfg)
         virtual_stages.choose_messages(cfg)
         with virtual_stages.built_without_O2(self, cfg):
@@ -111,6 +113,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.to_offload_adam_states = cfg.rs.offload_adam_states
         self.trains_with_sequence_parallel = bool(settings.sequence_parallel)  # inference switches it off in `cfg`
         self.resets = {key: getattr(settings.data, key) for key in ("reset_position_ids", "reset_attention_mask")}
+        self.fixed_settings = actor_config.values_at(self.cfg, actor_config.READ_AT_BUILD)
         self._rs_as_read = actor_config.read_rs(self.cfg, self.tokenizer)
         self._length_params = copy.deepcopy(self._rs_as_read["length_params"])
         self._sampling_params = copy.deepcopy(self._rs_as_read["sampling_params"])
@@ -221,7 +224,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self._follow_config()
 
     def _follow_config(self) -> None:
-        """Apply a script's changes of `cfg.rs` since the last call. Raises ConfigError as `read_rs` does."""
+        """Apply a script's changes of `cfg` since the last call. Raises ConfigError for one that cannot apply."""
+        actor_config.check_unchanged(self.cfg, self.fixed_settings)
         earlier, now = self._rs_as_read, actor_config.read_rs(self.cfg, self.tokenizer, self._rs_as_read)
         lengths = actor_config.changes(earlier["length_params"], now["length_params"])
         self._length_params.update(lengths)
@@ -430,7 +434,17 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             ConfigError: if it needs Apex, or if the config's LoRA adapters have not been added.
         """
         self._is_optimizer_only_for_learn = False
-        return own_optimizer.build_optimizer(self) if self._optimizer is None else self._optimizer
+        if self._optimizer is None:
+            own_optimizer.build_optimizer(self)
+            gradients.optimizer_of(self).make_state_dict_whole(self._adam_state.copies)
+            self.fixed_settings |= actor_config.values_at(self.cfg, ["optim"])
+        return self._optimizer
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients, also those that the model's optimizer holds in its own buffers."""
+        super().zero_grad(set_to_none)
+        if gradients.optimizer_of(self).has_own_gradients:
+            self._optimizer.zero_grad()
 
     def seed_step(self, step: int) -> None:
         """Reseed Python, NumPy and torch, so that dropout and rewards draw the same numbers in a resumed run."""
@@ -647,13 +661,19 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         lora_setup.restore_adapters_(self, str(filepath), peft_cfgs)
         self._reload_master_weights()
 
+    def state_dict(self, destination: Any = None, prefix: Any = None, keep_vars: bool = False) -> dict:
+        """Return this rank's weights by name, with LoRA only the adapters. The arguments have no effect, as in NeMo."""
+        return state_dicts.weight_state(self)
+
     def load_state_dict(self, state_dict: dict, strict: bool = True) -> None:
-        """Load a result of `state_dict`, which with LoRA has only the adapters. All keys must match."""
-        if self.use_peft:
-            lora_setup.load_adapter_state_(self, state_dict)
-        else:
-            super().load_state_dict(state_dict, strict)
+        """Load a result of `state_dict`. Raises RuntimeError for other names or shapes, whatever `strict` is."""
+        state_dicts.load_weight_state_(self, state_dict)
         self._reload_master_weights()
+
+    def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, torch.nn.Parameter]]:
+        if isinstance(self.model, list):
+            return state_dicts.named_chunk_parameters(self)
+        return super().named_parameters(*args, **kwargs)
 
     def _reload_master_weights(self) -> None:
         """Pass new weights on to the optimizer, whose next step would otherwise bring back the old ones."""
@@ -672,6 +692,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def save_to(self, save_path: str) -> None:
         """Atomically write a `.nemo` archive of the model, or of its adapters. Collective, as is an OSError."""
         lora_setup.check_has_adapters(self, changes_or_saves=True)
+        self._follow_config()
         self._is_saving_archive = True
         try:
             with writing_atomically(Path(save_path), self) as staged:

@@ -3,7 +3,6 @@
 import importlib.util
 from typing import Any
 
-import torch
 from omegaconf import DictConfig, open_dict
 
 from nemo_aligner.log import log
@@ -15,7 +14,7 @@ from nemo_aligner.settings import check_needs
 _STEP_IT = "call model.get_optimizer(), and step the optimizer that it returns"
 
 
-def build_optimizer(model: Any) -> torch.optim.Optimizer:
+def build_optimizer(model: Any) -> None:
     """Build the optimizer that `model.cfg.optim` describes, without its schedule, whose length only a run knows.
 
     Raises:
@@ -28,7 +27,7 @@ def build_optimizer(model: Any) -> torch.optim.Optimizer:
         optim.pop("sched", None)
     if not model.with_distributed_adam:
         drop_distributed_optimizer_keys(optim)
-    return model.configure_optimizers()
+    model.configure_optimizers()
 
 
 def drop_distributed_optimizer_keys(optim_cfg: DictConfig) -> None:
