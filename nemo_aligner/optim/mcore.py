@@ -85,6 +85,10 @@ class McoreOptimizer(PlainOptimizer):
             for group in distributed.shard_fp32_from_float16_groups:
                 yield from group
 
+    def _master_weights(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        for distributed in self.optimizer.distributed_optimizers:
+            yield from ((main, model) for _, main, model in _shards(distributed) if model is not None)
+
     def dither(self, seed: int) -> None:
         for distributed in self.optimizer.distributed_optimizers:
             groups = zip(distributed.shard_fp32_from_float16_groups, distributed.model_float16_groups, strict=True)
@@ -96,16 +100,23 @@ class McoreOptimizer(PlainOptimizer):
         """Add copies of the moments and master weights, which megatron-core leaves to its distributed checkpoints."""
         wrapper = self.optimizer
         settings_of, load_settings = wrapper.state_dict, wrapper.load_state_dict
+        rank = f"rank {torch.distributed.get_rank()} of {torch.distributed.get_world_size()}"
 
         @offload.on_host()
         def state_dict() -> dict:
             return {
+                "rank": rank,
                 "settings": settings_of(),
                 "shards": [x.detach().to("cpu", copy=True) for x in self.state_tensors()],
             }
 
         @torch.no_grad()
         def load_state_dict(state: dict) -> None:
+            if state["rank"] != rank:
+                raise ValueError(
+                    f"this optimizer state is that of {state['rank']}, not of {rank}; mcore_distributed_optim shards "
+                    "its state, so each rank must save and load its own"
+                )
             load_settings(state["settings"])
             with offload.on_host():
                 for shard, saved in zip(self.state_tensors(), state["shards"], strict=True):

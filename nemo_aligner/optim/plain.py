@@ -56,12 +56,24 @@ class PlainOptimizer:
     def begin_backward(self) -> None:
         """Raise RuntimeError unless a backward pass can give the optimizer correct gradients now."""
 
-    def reload_weights(self) -> bool:
-        """Reset the optimizer's master weights to the model's weights, and return whether it has such a copy."""
-        has_copy = hasattr(self.optimizer, "reload_model_params")
-        if has_copy:
+    def reload_weights(self, offload: OptimizerOffload) -> bool:
+        """Reset the optimizer's master weights to the model's weights if they differ, and return whether they did.
+
+        Master weights that round to the model's are kept, since they may have been restored just before those.
+        """
+        if not hasattr(self.optimizer, "reload_model_params"):
+            return False
+        with offload.on_host():
+            differ = not all(torch.equal(master.to(weight), weight) for master, weight in self._master_weights())
+        if differ:
             self.optimizer.reload_model_params()
-        return has_copy
+        return differ
+
+    def _master_weights(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Yield each float32 master weight of this rank with the 16-bit weight that it stands for."""
+        groups = zip(self.optimizer.fp32_from_float16_groups, self.optimizer.float16_groups, strict=True)
+        for masters, weights in groups:
+            yield from zip(masters, weights, strict=True)
 
     def prepare_for_backward(self) -> None:
         """Prepare the gradient buffers, after `zero_grad`."""
@@ -113,10 +125,8 @@ class PlainOptimizer:
 
     def dither(self, seed: int) -> None:
         """Add noise below bf16's precision to the master weights, so that later steps round to bf16 stochastically."""
-        groups = zip(self.optimizer.fp32_from_float16_groups, self.optimizer.float16_groups, strict=True)
-        for masters, weights in groups:
-            for master, weight in zip(masters, weights, strict=True):
-                dither_(master, weight, seed)
+        for master, weight in self._master_weights():
+            dither_(master, weight, seed)
 
     def make_state_dict_whole(self, offload: OptimizerOffload) -> None:
         """Have the optimizer's `state_dict` hold all of this rank's state, for a script that saves it itself."""

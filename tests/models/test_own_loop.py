@@ -249,9 +249,9 @@ def test_a_loop_with_a_scheduler_equals_torch(restore, tiny_hf, name):
             scheduler.step()
 
 
-@pytest.mark.parametrize("precision", [{}, BF16], ids=["float32", "bf16"])
+@pytest.mark.parametrize(("precision", "order"), [({}, 1), (BF16, 1), (BF16, -1)], ids=["float32", "bf16", "reversed"])
 @pytest.mark.parametrize("name", ["adamw", "mcore_distributed_optim"])
-def test_a_loop_resumes_from_state_dicts(restore, tmp_path, name, precision):
+def test_a_loop_resumes_from_state_dicts(restore, tmp_path, name, precision, order):
     first, second = (restore(optim={"name": name, **ADAM}, **precision) for _ in range(2))
     assert len(dict(first.named_parameters())) == 26
     for _ in range(2):
@@ -260,10 +260,16 @@ def test_a_loop_resumes_from_state_dicts(restore, tmp_path, name, precision):
     torch.save((first.state_dict(), first.get_optimizer().state_dict()), tmp_path / "state.pt")
     first.finish_inference()
     weights, state = torch.load(tmp_path / "state.pt")
-    second.load_state_dict(weights)
-    second.get_optimizer().load_state_dict(state)
+    for owner, saved in [(second, weights), (second.get_optimizer(), state)][::order]:
+        owner.load_state_dict(saved)
     losses = [[update(model, model.get_optimizer()) for _ in range(3)] for model in (first, second)]
     assert losses[0] == losses[1]
+
+
+def test_the_optimizer_state_of_another_rank_is_refused(restore):
+    optimizer = restore(optim={"name": "mcore_distributed_optim"}).get_optimizer()
+    with pytest.raises(ValueError, match="is that of rank 1 of 2, not of rank 0 of 1"):
+        optimizer.load_state_dict(optimizer.state_dict() | {"rank": "rank 1 of 2"})
 
 
 def test_the_model_resets_the_gradients_that_its_optimizer_holds(restore):

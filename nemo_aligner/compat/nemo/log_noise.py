@@ -5,13 +5,15 @@ import logging
 
 # NeMo warns once for each of about 60 fields that it leaves at megatron-core's default, each time a config is built.
 # Lightning 2.6 advertises its cloud services whenever a trainer is built. Removal: once it has a switch for that.
-_NOISE = ("does not have field.name:", "Tip: For seamless cloud")
+# megatron-core warns that tied embeddings are not copied to the last stage, but an archive's weights replace both.
+_NOISE = ("does not have field.name:", "Tip: For seamless cloud", "is not initialized with weights from the word emb")
+_LOGGERS = ("pytorch_lightning.utilities.rank_zero", "megatron.core.models.common.language_module.language_module")
 
 
 def apply() -> None:
     from nemo.utils import logging as nemo_logging
 
-    for logger in (nemo_logging._logger, logging.getLogger("pytorch_lightning.utilities.rank_zero")):
+    for logger in (nemo_logging._logger, *map(logging.getLogger, _LOGGERS)):
         if not any(isinstance(existing, _DropNoise) for existing in logger.filters):
             logger.addFilter(_DropNoise())
     logging.getLogger("megatron.core.num_microbatches_calculator").setLevel(logging.WARNING)

@@ -677,7 +677,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def _reload_master_weights(self) -> None:
         """Pass new weights on to the optimizer, whose next step would otherwise bring back the old ones."""
-        if gradients.optimizer_of(self).reload_weights():
+        if gradients.optimizer_of(self).reload_weights(self._adam_state.copies):
             self.dither_master_weights()
 
     def sharded_state_dict(self, prefix: str = "") -> ShardedStateDict | None:
