@@ -19,7 +19,7 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test-core test test-slow test-exhaustive test-all test-newest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint released lock clean
+.PHONY: install model quickstart test-core test test-slow test-exhaustive test-all test-newest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
@@ -200,15 +200,6 @@ lint: $(INSTALLED)-lint
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/mypy
-
-# What later versions must keep to, once this one is released: make released VERSION=COMMIT
-released: $(INSTALLED)-test
-	@mkdir -p tests/released/$(VERSION)
-	$(BIN)/python -m tests.released.table > tests/released/$(VERSION)/public.json
-	$(BIN)/python -m tests.released.behaviour > tests/released/$(VERSION)/behaviour.json
-	$(BIN)/python tests/released/runs.py tests/released/$(VERSION)
-	$(BIN)/python -m tests.released.jobs tests/released/$(VERSION)
-	$(BIN)/python -m tests.released.programs tests/released/$(VERSION)
 
 # Resolves the newest versions for all supported Pythons, except for torch. torch pins its own CUDA packages, so they
 # are left out, and the lock also works with its CPU build.

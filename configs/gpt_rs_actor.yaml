@@ -36,8 +36,6 @@ trainer: # hardware and the training loop
     best_can_resume: true # the best checkpoint includes the optimizer state; False: only weights, a third of the size
     check_disk: true # refuse a run whose final model does not fit on the disk, and skip checkpoints that need its space
     disk_wait_minutes: 30.0 # how long a run waits for disk space at its end, if its weights are only in memory
-    # megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then
-    legacy_exit_codes: null
     # how long a rank waits for the others in a collective before it fails; it must exceed the longest wait for a
     # reward, a checkpoint or a slower replica
     collective_timeout_minutes: 30.0
@@ -151,9 +149,6 @@ model: # keys that are not listed here come from the checkpoint's own config
     # reward is json_match
     whole_lists: null
     allow_empty_prompts: false # accept records without a prompt, for an environment whose reset gives the task
-    # read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so
-    legacy_reading: null
-    legacy_targets: null # group and render SFT targets as versions up to 0.7.0 did; null: if a resumed run began so
     encoding: null # encoding of text files that are not UTF-8, such as cp1252
     delimiter: null # CSV delimiter, or unquoted-tab for TSV without quoting; null: auto-detect
     num_workers: 0 # data loader worker processes
@@ -243,7 +238,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       # answer: responses without their reasoning; full: with it, and with an opening tag that the prompt wrote unless
       # made-up responses score better without it; full_with_tag, full_without_tag: set that form without such a trial;
       # auto: as in the resumed run, otherwise the function's attribute reward_sees, otherwise full if its code mentions
-      # a reasoning tag; auto_0.5: as in version 0.5.0, where comments count
+      # a reasoning tag
       sees: auto
       weight: 1.0 # factor of the reward, before any threshold applies; -1 negates it
       num_workers: 1 # reward worker processes per replica
@@ -260,7 +255,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
       reward_weight: 1.0 # weight of get_reward in the sum of rewards; 0 leaves it out
       # whether get_reward is added to the reward functions. With null, it is added if reward_weight is given or no
-      # reward function calls it, and a resumed run keeps its choice. auto_0.5 ignores reward_weight
+      # reward function calls it, and a resumed run keeps its choice
       add_reward: null
       timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 from wrapt import when_imported
 
 from nemo_aligner.compat import hydra_help, imports, lazy_imports
-from nemo_aligner.moved import keep_old_places
 from nemo_aligner.package_info import (  # noqa: F401
     __contact_emails__,
     __contact_names__,
@@ -34,7 +33,6 @@ _MODULES_OF_FUNCTIONS = {
 
 lazy_imports.install_hook()
 imports.install_hook()
-keep_old_places()
 when_imported("hydra._internal.utils")(hydra_help.apply)
 
 

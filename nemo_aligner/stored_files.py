@@ -1,7 +1,6 @@
 """Reads and atomically writes the library's own state files, each of which has a format number.
 
-Raise a file's number when an older release would misread it, and convert the older form in a `legacy_*.py` beside its
-reader. A file without a number is from before 0.7.0.
+Raise a file's number when an older release would misread it, and convert the older form in `migration.py`.
 """
 
 import contextlib
@@ -14,6 +13,7 @@ from typing import Any, BinaryIO
 from nemo_aligner.errors import ConfigError
 
 FORMAT_KEY = "format"
+SETTINGS_FORMAT = 2  # of the settings in a checkpoint, a run's YAML file, and a job's job.json and rules.json
 
 
 @contextlib.contextmanager
@@ -44,14 +44,19 @@ def write_record(path: Path, content: Mapping[str, Any], number: int = 1) -> Non
     write_atomically(path, json.dumps({FORMAT_KEY: number, **content}, indent=1))
 
 
-def read_record(path: Path, newest: int = 1) -> dict[str, Any]:
-    """Return the JSON object in a state file, without its format number; empty if the file is missing or empty.
+def read_record(path: Path) -> dict[str, Any]:
+    """Return the JSON object in a state file of format 1; see `read_numbered_record`."""
+    return read_numbered_record(path, 1)[1]
+
+
+def read_numbered_record(path: Path, newest: int) -> tuple[int, dict[str, Any]]:
+    """Return a state file's format number, 0 without one, and its JSON object, empty if the file is missing or empty.
 
     Raises ConfigError if the format number is above `newest`.
     """
     content = json.loads(path.read_text(encoding="utf-8") or "{}") if path.is_file() else {}
-    check_format(content.pop(FORMAT_KEY, 0), newest, path)
-    return content
+    check_format(number := content.pop(FORMAT_KEY, 0), newest, path)
+    return number, content
 
 
 def check_format(number: object, newest: int, path: Path) -> None:

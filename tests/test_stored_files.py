@@ -4,12 +4,12 @@ import pytest
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.sampling.journal import Journal
-from nemo_aligner.stored_files import read_record, replacing, write_record
+from nemo_aligner.stored_files import read_numbered_record, read_record, replacing, write_record
 
 
 def test_a_file_of_a_later_version_is_refused(tmp_path):
     write_record(path := tmp_path / "state.json", {"a": 1}, number=2)
-    assert read_record(path, newest=2) == {"a": 1}
+    assert read_numbered_record(path, newest=2) == (2, {"a": 1})
     with pytest.raises(ConfigError, match=r"state\.json has format 2, but this version reads formats up to 1"):
         read_record(path)
     path.write_text('{"response": {}, "format": 3}\n')

@@ -48,8 +48,7 @@ class OwnAnswers:
 
 def given_responses(model_cfg: Any, dataset: Any, tokenizer: Any) -> GivenRollouts | OwnAnswers | None:
     """What answers the prompts of a run's supervised steps; None if it has none."""
-    data = model_cfg.get("data") or {}
-    targets = Targets.of_run(data, tokenizer)
+    data, targets = model_cfg.get("data") or {}, Targets(tokenizer)
     if data.get("data_impl") == "rollouts":
         return GivenRollouts(targets, model_cfg.data.seq_length)
     if not RSSettings.view(model_cfg.rs).sft_steps:

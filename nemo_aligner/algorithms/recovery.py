@@ -36,10 +36,8 @@ class Recovery:
     def __init__(self, model: Any, rm: Any, num_rollouts: int | None, folder: Path | None):
         self.termination, self._saved_step = TerminationWatch(), 0
         environment = getattr(getattr(model, "environments", None), "environment", None)
-        self.unscored = UnscoredRollouts(
-            folder, get_model_parallel_src_rank(), _made_with(model, rm, num_rollouts), environment,
-            getattr(rm, "sees_reasoning", True),
-        )  # fmt: skip
+        made_with = _made_with(model, rm, num_rollouts)
+        self.unscored = UnscoredRollouts(folder, get_model_parallel_src_rank(), made_with, environment)
 
     def note_saved(self, step: int, callback: Any, is_train_end: bool) -> None:
         """Record `step` as the last saved step, if the checkpoint `callback` has `save_last` or training has ended."""

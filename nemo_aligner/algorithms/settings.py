@@ -66,10 +66,6 @@ class LoopSettings(OpenSection):
     disk_wait_minutes: NonNegativeFloat = Field(
         30.0, description="how long a run waits for disk space at its end, if its weights are only in memory"
     )
-    legacy_exit_codes: bool | None = Field(
-        None,
-        description="megatron-rs train ends as before 0.6.0, such as with 0 after a pause; null: if the run began then",
-    )
     collective_timeout_minutes: float = Field(
         30.0,
         gt=0,

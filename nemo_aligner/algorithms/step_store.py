@@ -19,11 +19,9 @@ from nemo_aligner.errors import ConfigError, PromptError, RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.legacy_identity import earlier_identities, identity_in_0_4
-from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key
-from nemo_aligner.sampling.legacy_rollouts import read_legacy
+from nemo_aligner.sampling.pt_rollouts import read_pt_rollouts
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
 
 # What ends a run, on all ranks at the same point.
@@ -40,18 +38,9 @@ class UnscoredRollouts:
         made_with: settings that the rollouts and, under "reward", their rewards depend on, as plain values. Rollouts
             made with other settings are not used. The weights are identified by the step alone, see `drop_later`.
         environment: the run's environment class, of which saved episodes become instances.
-        sees_reasoning: the reward does, as all did in the versions that wrote `.pt` files.
     """
 
-    def __init__(
-        self,
-        folder: str | Path | None,
-        rank: int,
-        made_with: dict,
-        environment: Source | None = None,
-        sees_reasoning: bool = True,
-    ):
-        self._sees_reasoning = sees_reasoning
+    def __init__(self, folder: str | Path | None, rank: int, made_with: dict, environment: Source | None = None):
         self.folder = None if folder is None else Path(folder)
         self.rank = rank
         self.made_with, self._environment = _as_json_values(made_with), environment
@@ -156,11 +145,11 @@ class UnscoredRollouts:
 
     def _read(self, path: Path, step: int) -> dict[Key, SavedRollout] | None:
         """None if there is no file."""
-        journal, is_legacy = self._journal(path), not path.exists()
-        if is_legacy and not (path := path.with_suffix(".pt")).exists():
+        journal, is_journal = self._journal(path), path.exists()
+        if not is_journal and not (path := path.with_suffix(".pt")).exists():
             return None
         try:
-            made_with, saved = read_legacy(path) if is_legacy else (journal.settings(), journal.saved())
+            made_with, saved = (journal.settings(), journal.saved()) if is_journal else read_pt_rollouts(path)
             # even episodes that have a reward, because micro-batches are scored as a whole
             usable = {key: each for key, each in saved.items() if each.can_be_scored(self._environment)}
         except ConfigError as error:
@@ -170,13 +159,7 @@ class UnscoredRollouts:
                 f"{path} could not be read ({type(error).__name__}); move it away to generate its rollouts again"
             ) from None
         earlier = _as_json_values(made_with)
-        changed = changed_keys(earlier, self.made_with)
-        before, now = repr(earlier.get("reward")), repr(self.made_with.get("reward"))
-        if is_legacy:
-            is_same = before == identity_in_0_4(now, "full") and self._sees_reasoning
-        else:
-            is_same = "reward" not in changed or before in earlier_identities(now)
-        changed = [name for name in changed if name != "reward"] + ([] if is_same else ["reward"])
+        changed = [name for name, value in self.made_with.items() if earlier.get(name) != value]
         if step > 0:  # the weights are those of a checkpoint
             changed = [name for name in changed if not name.endswith("restore_from_path")]
         if changed and changed != ["reward"]:

@@ -17,11 +17,11 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
+from nemo_aligner import migration
 from nemo_aligner.api.keywords import CODE, DATA
-from nemo_aligner.api.legacy_rows import LegacyRows, SavedData
 from nemo_aligner.api.modules import is_importable
 from nemo_aligner.configuration.yaml_flags import mapping
-from nemo_aligner.data.files.in_memory import ModelInputs, RejectedObjectError, listed, rows_of
+from nemo_aligner.data.files.in_memory import ModelInputs, listed
 from nemo_aligner.data.nlp.model_inputs import (
     as_columns,
     inputs_of_prompt,
@@ -32,9 +32,7 @@ from nemo_aligner.data.nlp.model_inputs import (
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import PICKLE
-from nemo_aligner.rewards.legacy_pickles import ending_of_pickle
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
 
 
@@ -94,27 +92,8 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        content = self._rows_to_write(keyword, data, _model_inputs(keyword, values or {}))
+        content = _as_json_lines(keyword, data, _model_inputs(keyword, values or {}))
         return self._write_data(keyword, ".jsonl", content)
-
-    def _rows_to_write(self, keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
-        """Return the data as JSON Lines. If the saved work depends on the rows of 0.13.0, warn and return those."""
-        saved = SavedData(self._job, self._folder.glob(f"{keyword}_*.jsonl"))
-        if not saved.fingerprints:
-            return _as_json_lines(keyword, data, model_inputs)
-        legacy = LegacyRows(rows_of(data, keyword))
-        try:
-            content = _as_json_lines(keyword, legacy.rows, model_inputs)
-            if saved.has(content) or not saved.has(old := legacy.json_lines()):
-                return content
-        except RejectedObjectError:  # 0.13.0 accepted objects that a new job rejects
-            if not saved.has(old := legacy.json_lines()):
-                raise
-        log.warning(
-            f"{keyword}: this job began on the printed text of Python objects, such as sets and dataclasses. The job "
-            f"keeps those rows; to have the objects converted or rejected, give another {self._keyword}"
-        )
-        return old
 
     def _reward_name(self, reward: Any) -> Any:
         """Return the name by which the command finds a reward, and record its attribute `reward_sees`."""
@@ -135,7 +114,7 @@ class Inputs:
             keyword, code = given[index]
             name = _name_of(code) if _name_of(code).isidentifier() else keyword
             number = 1 + sum(path.name.startswith(keyword) for path in self._written)
-            path = self._write(f"{keyword}_{number}_{name}{PICKLE}", content + ending_of_pickle(code))
+            path = self._write(f"{keyword}_{number}_{name}{PICKLE}", content)
             names[index] = f"{path}:{name}"
         return names
 
@@ -159,7 +138,8 @@ class Inputs:
         if not self._written:
             self._lock = lock_folder(self._folder, self._keyword)
         self._written.append(path := self._folder / name)
-        if (earlier := path.read_bytes() if path.is_file() else None) == content:
+        earlier = path.read_bytes() if path.is_file() else None
+        if earlier is not None and migration.without_ending(earlier) == content:
             return path
         (partial := path.with_name(f".partial-{name}")).unlink(missing_ok=True)
         partial.touch(0o600 if path.suffix == PICKLE else 0o666)  # a function may have captured an API key

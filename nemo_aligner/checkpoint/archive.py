@@ -7,13 +7,10 @@ import contextlib
 import copy
 import errno
 import functools
-import json
 import os
 import shutil
 import tarfile
 import tempfile
-import zipfile
-import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -22,12 +19,13 @@ import yaml
 from omegaconf import DictConfig, OmegaConf
 from omegaconf._utils import get_yaml_loader
 
+from nemo_aligner import migration
 from nemo_aligner.disk import free_bytes
 from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hub import check_is_fetched
 
 CONFIG_FILE = "model_config.yaml"
-ORIGINAL_FILES = "original_zip"  # a key of `tokenizer.files` since 0.8.0; see `convert/original_files.py`
+ORIGINAL_FILES = "original_zip"  # a key of `tokenizer.files`; see `convert/original_files.py`
 WEIGHTS = ("model_weights", "model_weights.ckpt", "mp_rank_00", "tp_rank_00_pp_rank_000")
 KEY = "pretrained_checkpoint.restore_from_path"
 
@@ -61,9 +59,8 @@ class Checkpoint:
         """
         with naming(f"{self.where}: {CONFIG_FILE}"):
             config = _read_config(self.folder / CONFIG_FILE)
-            _forget_missing_original_files(config, self.names)
+            migration.upgrade_archive_config(config, self.names, self.folder)
             _check_config(config, self.names)
-            _note_quantization(config, self.folder)
         for key in _MACHINE_KEYS:
             config.pop(key, None)
         return OmegaConf.create(config)
@@ -225,27 +222,6 @@ class _ConfigLoader(get_yaml_loader()):
         if self._depth > 50 or isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("YAML aliases (*name), or more than 50 levels, are not supported")
         return event
-
-
-def _forget_missing_original_files(config: dict, names: set[str]) -> None:
-    """Versions before 0.8.0 keep the key when they save a newer archive, but not the file. Exports do without it."""
-    tokenizer = config.get("tokenizer")
-    files = tokenizer.get("files") if isinstance(tokenizer, dict) else None
-    if isinstance(files, dict) and str(files.get(ORIGINAL_FILES)).removeprefix("nemo:") not in names:
-        files.pop(ORIGINAL_FILES, None)
-
-
-def _note_quantization(config: dict, folder: Path) -> None:
-    """Add `hf_original.quantization`, which 0.8.0 and 0.9.0 did not write, if the original files are in `folder`."""
-    with contextlib.suppress(
-        LookupError, AttributeError, TypeError, ValueError, OSError, zipfile.BadZipFile, zlib.error
-    ):
-        name = config["tokenizer"]["files"][ORIGINAL_FILES].removeprefix("nemo:")
-        with zipfile.ZipFile(folder / name) as files, files.open("config.json") as file:
-            original = json.loads(file.read(2**24))
-        for section in (original, original.get("text_config") or {}):
-            if found := section.get("quantization_config") or section.get("compression_config"):
-                config["hf_original"].setdefault("quantization", found.get("quant_method") or "a quantized format")
 
 
 def _check_config(config: dict, names: set[str]) -> None:

@@ -10,6 +10,7 @@ from megatron.core.dist_checkpointing.core import CheckpointingException
 from nemo.utils.get_rank import is_global_rank_zero
 from torch.distributed.checkpoint.api import CheckpointException
 
+from nemo_aligner import migration
 from nemo_aligner.checkpoint.background_save import PARTIAL, complete_in, is_complete, settle
 from nemo_aligner.checkpoint.extra_state import decoded
 from nemo_aligner.checkpoint.in_flight import COUNTERS
@@ -113,7 +114,7 @@ def read_run_state(ckpt_path: str | Path) -> dict:
     Checkpoints of the original NeMo-Aligner and of this library's first versions have no settings.
 
     Raises:
-        ConfigError: if the checkpoint is damaged.
+        ConfigError: if the checkpoint is damaged, or from a later release.
         ValueError: if the counters are neither in the checkpoint nor in its name.
     """
     common = Path(ckpt_path, "common.pt")
@@ -126,7 +127,7 @@ def read_run_state(ckpt_path: str | Path) -> dict:
     if counters is None:
         counters = {name: extract_value_from_ckpt(name, str(ckpt_path)) for name in COUNTERS}
     state = decoded(stored.get("rs_extra_state", {})) | {name: int(counters[name]) for name in COUNTERS}
-    return state if settings is None else {**state, "settings": settings}
+    return state if settings is None else {**state, "settings": migration.upgraded_settings(settings, Path(ckpt_path))}
 
 
 def check_can_resume(ckpt_path: str | Path) -> None:

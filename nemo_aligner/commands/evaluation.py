@@ -33,6 +33,7 @@ from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.scored_file import ResponseFile, Row
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint, new_evaluation_folder
+from nemo_aligner.offline.stranded_responses import check_reading
 from nemo_aligner.offline.writing import writing
 from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.report.evaluation import (
@@ -86,7 +87,8 @@ def evaluate(
     with JobFolder(folder / WORK) as owner:
         rules = JobRules()
         if output is not None:  # otherwise it is new, and only rank 0 knows its name yet
-            rules = JobRules.of_sampling(owner.folder, owner.folder.glob("*/"))
+            check_reading(owner.folder, settings)
+            rules = JobRules.read(owner.folder)
         results = EvaluationFolder(folder, owner, named)
         known = owner.folder if output is not None or is_first_process() else None
         with Job(settings, list(sampled.values()), rules, known) as job, contextlib.ExitStack() as stack:

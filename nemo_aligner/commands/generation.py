@@ -1,7 +1,6 @@
 """`megatron-rs generate`: writes sampled responses, SFT data or preference pairs."""
 
 import contextlib
-from collections.abc import Mapping
 from pathlib import Path
 
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
@@ -19,10 +18,10 @@ from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
-from nemo_aligner.offline.legacy_outputs import own_outputs
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint
+from nemo_aligner.offline.stranded_responses import check_reading
 from nemo_aligner.offline.writing import warn_of_misleading_name
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.storage.claim import report_displaced
@@ -46,22 +45,18 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
         meet_hosts(settings.resources.collective_timeout)
     warn_of_misleading_name(output)
     with JobFolder(folder) as owner:
-        rules = JobRules.of_sampling(folder, [folder])
-        paths = {"rollouts": rollouts, "dataset": output if is_dataset else None, "failed": sibling(output, "failed")}
-        is_released_job = rules.version is not None
-        for path in () if is_released_job else filter(None, paths.values()):
+        check_reading(folder, settings)
+        rules = JobRules.read(folder)
+        for path in dict.fromkeys([rollouts, output, sibling(output, "failed")]):
             owner.claim_output(path)
         with Job(settings, [model], rules, folder) as job, contextlib.ExitStack() as stack:
             with job.all_ranks():
                 from_first_process(lambda: job.check(model, folder))
-                if is_released_job:
-                    sampler = job.sampler(model, folder)
-                    from_first_process(lambda: _claim_released_outputs(owner, sampler, selection, paths))
                 stack.enter_context(owner.working(rules, job.rewards))
                 sampler = job.sampler(model, folder)
                 _sample(job, model, sampler)
             if is_first_process():
-                tally = job.write(sampler, owner.outputs, rollouts, paths["dataset"])
+                tally = job.write(sampler, owner.outputs, rollouts, output if is_dataset else None)
                 job.hosts.warn()
                 _finish(tally, settings, owner, rollouts, output)
 
@@ -74,15 +69,6 @@ def _sample(job: Job, model: str, sampler: Sampler) -> None:
             go_on = "once the cause is fixed, the same command continues"
             say(f"saved      {sampler.work.path} has the work so far; {go_on}")
         raise
-
-
-def _claim_released_outputs(
-    owner: JobFolder, sampler: Sampler, selection: DatasetSettings, paths: Mapping[str, Path | None]
-) -> None:
-    for path in own_outputs(paths, sampler.work, sampler.groups, selection):
-        owner.outputs.adopt(path)
-    for path in filter(None, paths.values()):
-        owner.claim_output(path, is_resumed=True)
 
 
 def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts: Path, output: Path) -> None:

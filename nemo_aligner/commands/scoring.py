@@ -14,6 +14,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import pandas as pd
 
+from nemo_aligner import migration
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -22,9 +23,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
-from nemo_aligner.offline.job_rules import JobRules
-from nemo_aligner.offline.legacy_jobs import version_of_scores
-from nemo_aligner.offline.legacy_scores import migrate_scores, was_own_reference
+from nemo_aligner.offline.job_rules import JobRules, without_unlabelled
 from nemo_aligner.offline.rescoring import FileCheck, scored
 from nemo_aligner.offline.saved_environment import COLUMN, SavedEnvironmentReward
 from nemo_aligner.offline.scored_file import ResponseFile
@@ -58,8 +57,8 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
     saved = target.with_name(f".rewards-{target.name}")
     with JobFolder(target.with_name(f".scoring-{target.name}"), saved) as owner:
         owner.outputs.adopt(path) if output is None else owner.claim_output(output)
-        rules = JobRules.read(owner.folder, version_of_scores(saved))
-        rewards, form = rules.applied_to(rewards, has_environment=False), rules.reading(form, [str(path)], rewards)
+        rules = JobRules.read(owner.folder)
+        rewards, form = rules.applied_to(rewards), without_unlabelled(form, [str(path)], rewards)
         file = ResponseFile(str(path), form, default_reward=1.0)
         survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()
@@ -83,9 +82,10 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             for line in environment.in_words():
                 show(line)
             with owner.working(rules, running):
+                migration.set_aside_scores(saved)
                 journal = Journal(saved, _identity(environment, file, form))
-                migrate_scores(journal, file, running)
-                journal = _with_usable_scores(journal, environment, file, form)
+                if next(journal.read(), None) is None and (num_lost := journal.num_discarded()):
+                    log.warning(f"{num_lost:,} {DISCARDED} (a changed file does that, too)")
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
                 with owner.outputs.writing(target) as staged:
                     write(staged, survey.updates(journal, form))
@@ -119,26 +119,9 @@ def _record_of_response(fields: dict[str, Any], form: RecordForm) -> dict[str, A
 
 
 def _identity(environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> tuple:
-    """Of saved scores. Versions up to 0.7.0 had only the first three parts."""
+    """Return what saved scores depend on."""
     parts = environment.identity, file.records.fingerprint, form, form.chat_template_kwargs
     return parts if form.labelled_column is None else (*parts, form.labelled_column)
-
-
-def _with_usable_scores(
-    journal: Journal, environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm
-) -> Journal:
-    """The journal, or that of a job which such a version began. Warns of saved scores that cannot be used."""
-    if next(journal.read(), None) is not None:
-        return journal
-    earlier = Journal(journal.path, _identity(environment, file, form)[:3])
-    why = f"{DISCARDED} (a changed file does that, too)"
-    if not (form.chat_template_kwargs or form.labelled_column) and next(earlier.read(), None) is not None:
-        if not any(was_own_reference(row, form) for row in file.rows("checking saved scores of")):
-            return earlier
-        why = "saved rewards are discarded, as an earlier version graded this file's responses against themselves"
-    if count := journal.num_discarded():
-        log.warning(f"{count:,} {why}")
-    return journal
 
 
 def _carry_over(old: Journal, new: Journal) -> None:
@@ -212,8 +195,8 @@ class _Survey:
 
 def _saved_scores(journal: Journal) -> Iterator[dict[str, Any]]:
     """Of each row in order. The journal has them in that order, followed by those of failed rows that were retried."""
-    retried = {key[0]: scores for key, _, scores, _ in journal.read() if key[1] == _RETRY and scores}
-    first = (scores for key, _, scores, _ in journal.read() if key[1] != _RETRY and scores)
+    retried = {key[0]: scores for key, _, scores in journal.read() if key[1] == _RETRY and scores}
+    first = (scores for key, _, scores in journal.read() if key[1] != _RETRY and scores)
     return (with_shortest_rewards(retried.get(number, scores)) for number, scores in enumerate(first))
 
 

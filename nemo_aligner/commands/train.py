@@ -54,7 +54,7 @@ from nemo_aligner.words import step_name
 def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclasses: Subclasses) -> None:
     """Resolve the settings, compare them with the run in the claimed `folder`, train what is left, and export.
 
-    Exits with `PAUSED` if steps remain, unless the run has legacy exit codes.
+    Exits with `PAUSED` if steps remain.
     """
     show_only_notes()
     if is_first_process():
@@ -64,14 +64,11 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         resolution = resolve(request, load_checkpoint_model_config(str(archive)), rms_of_model(archive))
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     stored = StoredRun(folder.folder, resolution.state, config)
-    is_legacy = settings.trainer.rs.legacy_exit_codes
-    is_legacy = folder.began_before_0_6 if is_legacy is None else is_legacy
-    folder.note_checkpoint(resolution.state.get("settings"))
     model_class = model_class_of(subclasses.model)
     inputs = inputs_of(request, draft, user_code, model_class) if is_first_process() else {}
     if is_first_process():
         check_responses(request, draft, archive)
-        stored.check(request, writes_output=lambda: not folder.is_exported(), only_warns=is_legacy)
+        stored.check(request, writes_output=lambda: not folder.is_exported())
         stored.check_inputs(folder.earlier_inputs(), inputs)
         if folder.output is not None and not folder.export_options.with_prompt:
             warn_of_removal(folder.output)
@@ -89,7 +86,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     check_can_export(config, folder.output)
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
         _check_replacement(folder.archive, stored, settings)
-    start = _Start(folder, stored, resolution, is_legacy, inputs)
+    start = _Start(folder, stored, resolution, inputs)
     start.trainer_class, start.model_class = subclasses.trainer, model_class.value
     torch.multiprocessing.set_start_method("spawn", force=True)
     with ending_command(), exit_on_config_error():
@@ -98,8 +95,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         elif is_first_process():
             unwritten = "" if folder.output is None else f"; {folder.output} is written when the run has finished"
             show(f"paused     steps remain{unwritten}")
-            if not is_legacy or folder.output is not None:
-                sys.exit(ConfigError.exit_code if is_legacy else PAUSED)
+            sys.exit(PAUSED)
 
 
 @dataclass
@@ -109,7 +105,6 @@ class _Start(Supervisor):
     folder: RunFolder
     stored: StoredRun
     resolution: Resolution
-    legacy_exit_codes: bool
     inputs: dict[str, object]
 
     @property
@@ -130,7 +125,7 @@ class _Start(Supervisor):
     @contextlib.contextmanager
     def started(self, rules: dict[str, object]) -> Iterator[None]:
         text = self.resolution.saved_file(rules, keeps_length=not self.stored.has_work_left)
-        with failing("repeat the command", self.legacy_exit_codes):
+        with failing("repeat the command"):
             self.folder.begin(text, self.inputs, self.stored.step)
             show(f"settings   {self.folder.settings_file} (reuse it with --config)")
             yield

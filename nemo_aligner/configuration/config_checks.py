@@ -120,16 +120,12 @@ def _check_exp_manager(manager: DictConfig, validates: bool) -> None:
             ) from error
 
 
-def check_machine(cfg: MachineSettings | DictConfig) -> None:
+def check_machine(trainer: MachineSettings) -> None:
     """Refuse a section `trainer` that asks for GPUs, nodes or processes that do not exist.
-
-    Args:
-        cfg: the section, or the whole configuration, as scripts of version 0.1.0 have it.
 
     Raises:
         ConfigError: one line with the key, its value and the fix.
     """
-    trainer = getattr(cfg, "trainer", cfg)
     if trainer.accelerator == "gpu" and torch.cuda.device_count() == 0:
         raise ConfigError("trainer.accelerator=gpu, but this machine has no GPU; set trainer.accelerator=cpu to use it")
     # A batch script often sets MASTER_ADDR for the srun that it lacks.

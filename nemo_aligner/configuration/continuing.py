@@ -16,12 +16,6 @@ from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.configuration.command_line import CONFIGS
 from nemo_aligner.configuration.draft import Draft, Origin
-from nemo_aligner.configuration.legacy_settings import (
-    LEGACY_READING,
-    legacy_switches,
-    was_interpolated,
-    with_implicit_settings,
-)
 from nemo_aligner.configuration.resumed_rules import resumed_rules
 from nemo_aligner.configuration.run_settings import (
     ADD_REWARD,
@@ -30,10 +24,7 @@ from nemo_aligner.configuration.run_settings import (
     is_rule,
 )
 from nemo_aligner.configuration.stored_code import check_stored_setting
-from nemo_aligner.flag_names import named
-from nemo_aligner.literal_text import protected, unprotected
 from nemo_aligner.log import log
-from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.settings import leaves
 
 # The length of a schedule follows from that of the run.
@@ -61,24 +52,13 @@ def resume(draft: Draft, own_keys: Sequence[str] = ()) -> list[str]:
     stored = read_run_state(checkpoint).get("settings")
     if stored is None:
         return []
-    changed = _take_stored(draft, own_keys, with_implicit_settings(stored), checkpoint)
-    if LEGACY_READING in legacy_switches(stored):
-        _keep_interpolated_flags(draft, stored)
+    changed = _take_stored(draft, own_keys, stored, checkpoint)
     for key, value in resumed_rules(draft.values, stored, checkpoint).items():
         check_stored_setting(key, value, checkpoint)
         # A new run from the saved config decides these rules again.
-        origin = Origin.AUTOMATIC if is_rule(key) and value not in UNDECIDED else Origin.RESUMED
+        origin = Origin.AUTOMATIC if is_rule(key) else Origin.RESUMED
         draft.overwrite(key, value, origin, AS_BEFORE)
     return changed
-
-
-def _keep_interpolated_flags(draft: Draft, stored: dict) -> None:
-    """The same command must give the model the same texts as when its run began."""
-    for key, value in stored.items():
-        given = _value(draft.values, key) if draft.origin(key) is Origin.COMMAND_LINE else value
-        if given != value and was_interpolated(unprotected(given), value):
-            draft.overwrite(key, protected(value), Origin.COMMAND_LINE, AS_BEFORE)
-            log.warning(f"{named(key)} stays {value!r:.80}, as the version that began this run resolved its ${{...}}")
 
 
 def _take_stored(draft: Draft, own_keys: Sequence[str], stored: dict, checkpoint: Path) -> list[str]:

@@ -9,12 +9,6 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.algorithms.settings import RSSettings
-from nemo_aligner.configuration.legacy_settings import (
-    LEGACY_READING,
-    LEGACY_TARGETS,
-    unknown_settings,
-    with_implicit_settings,
-)
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, run_folder_setting
@@ -36,8 +30,7 @@ DROPOUTS = ("hidden_dropout", "attention_dropout", "ffn_dropout")
 TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
-    "data.legacy_reading", "data.legacy_targets", "data.chat_template_kwargs", "data.labels", "data.response_format",
-    "data.every_turn", "peft.peft_scheme",
+    "data.chat_template_kwargs", "data.labels", "data.response_format", "data.every_turn", "peft.peft_scheme",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
@@ -57,6 +50,8 @@ _DEFAULTS = {
     for name, field in section.__pydantic_fields__.items()
     if not field.is_required() and not is_dataclass(field.default)
 }
+# A script can build its trainer and its model without these, so a checkpoint may lack them.
+_UNKNOWN_IF_ABSENT = {*(f"trainer.{key}" for key in TRACKED_TRAINER_KEYS), *(f"model.{key}" for key in DROPOUTS)}
 _ABSENT = object()
 _MIN_LR = "model.optim.sched.min_lr"
 PRETRAINED = "pretrained_checkpoint.restore_from_path"
@@ -84,8 +79,6 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
             plain = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
             settings.update(leaves(plain, f"model.{key}"))
     settings["model.peft.peft_scheme"] = settings["model.peft.peft_scheme"] or "none"
-    # These are always stored, as `legacy_settings.py` tells earlier releases by their absence.
-    settings |= {key: bool(settings.get(key)) for key in (LEGACY_READING, LEGACY_TARGETS)}
     if settings.get(f"{_ENVIRONMENT}.target"):
         settings.setdefault(_REWARD_WEIGHT, _DEFAULTS[_REWARD_WEIGHT])
     targets = settings.get(TARGET_MODULES)
@@ -104,17 +97,13 @@ def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
 
 def is_rule(key: str) -> bool:
     """Whether a dotted key is one of the settings that a run decides itself, unless they are given."""
-    return key in (LEGACY_READING, LEGACY_TARGETS) or _is_reward_rule(key)
-
-
-def _is_reward_rule(key: str) -> bool:
     return key == ADD_REWARD or (key.startswith("model.rs.reward") and key.endswith(".sees") and ".kwargs." not in key)
 
 
 def changed_settings(stored: dict, own: dict) -> list[str]:
     """The keys that differ between a checkpoint's settings and this run's, both from `tracked_settings`."""
-    as_it_was, as_it_is = {**_DEFAULTS, **with_implicit_settings(stored)}, {**_DEFAULTS, **own}
-    not_compared = UNTRACKED_KEYS | unknown_settings(stored)
+    as_it_was, as_it_is = {**_DEFAULTS, **stored}, {**_DEFAULTS, **own}
+    not_compared = UNTRACKED_KEYS | (_UNKNOWN_IF_ABSENT - stored.keys())
     not_compared |= {
         key for key in filter(is_rule, {**stored, **own}) if stored.get(key) in UNDECIDED or own.get(key) in UNDECIDED
     }
@@ -130,8 +119,7 @@ def _has_no_schedule(settings: dict) -> bool:
 
 
 def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
-    before = with_implicit_settings(stored)
-    return ", ".join(f"{assigned(key, own.get(key))} (was {before.get(key)})" for key in keys)
+    return ", ".join(f"{assigned(key, own.get(key))} (was {stored.get(key)})" for key in keys)
 
 
 def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:
@@ -190,7 +178,7 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
         differences = changes_in_words(changed, stored, own)
         log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
     if any(
-        _is_reward_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
+        is_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
         for key in changed
     ):
         log.warning(

@@ -105,13 +105,6 @@ class DataSettings(OpenSection):
     allow_empty_prompts: bool = Field(
         False, description="accept records without a prompt, for an environment whose reset gives the task"
     )
-    legacy_reading: bool | None = Field(
-        None,
-        description="read rows as 0.6.0 did, where prompt with response was raw text; null: if a resumed run began so",
-    )
-    legacy_targets: bool | None = Field(
-        None, description="group and render SFT targets as versions up to 0.7.0 did; null: if a resumed run began so"
-    )
     encoding: str | None = Field(None, description="encoding of text files that are not UTF-8, such as cp1252")
     delimiter: str | None = Field(
         None, description="CSV delimiter, or unquoted-tab for TSV without quoting; null: auto-detect"

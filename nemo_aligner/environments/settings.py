@@ -1,14 +1,11 @@
 """The settings section `model.rs.environment`."""
 
-from typing import Literal
-
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.settings import Section
 
 KEY = "model.rs.environment"
-AddReward = bool | Literal["auto_0.5"] | None
 
 
 @dataclass(frozen=True)
@@ -32,10 +29,10 @@ class EnvironmentSettings(Section):
         description="maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length",
     )
     reward_weight: float = Field(1.0, description="weight of get_reward in the sum of rewards; 0 leaves it out")
-    add_reward: AddReward = Field(
+    add_reward: bool | None = Field(
         None,
         description="whether get_reward is added to the reward functions. With null, it is added if reward_weight is "
-        "given or no reward function calls it, and a resumed run keeps its choice. auto_0.5 ignores reward_weight",
+        "given or no reward function calls it, and a resumed run keeps its choice",
     )
     timeout_s: float = Field(
         60.0, gt=0, description="timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward"

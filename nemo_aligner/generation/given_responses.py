@@ -84,7 +84,7 @@ class GivenRollouts:
 
     def _may_have_call_markup(self, prompt: Prompt, given: dict) -> bool:
         """Return whether a sampled response's text has a whole, malformed or truncated call of a tool in its prompt."""
-        if given.get("messages") or "messages" not in prompt.record or self._targets.legacy_targets:
+        if given.get("messages") or "messages" not in prompt.record:
             return False
         is_truncated = "prompt_checksum" in given and not given["finished"] and bool(prompt.record.get("tools"))
         return bool(given.get("parsed_response")) or given.get("call_parsing") == "malformed" or is_truncated
@@ -108,7 +108,7 @@ class GivenRollouts:
 
     def _has_same_prompt(self, prompt: Prompt, given: dict) -> bool:
         """Sampled tokens continue only the text that they were sampled after, not that of another template."""
-        if "prompt_checksum" not in given or "messages" not in prompt.record or self._targets.legacy_targets:
+        if "prompt_checksum" not in given or "messages" not in prompt.record:
             return True
         return given["prompt_checksum"] == checksum_of(prompt.record["text"])
 

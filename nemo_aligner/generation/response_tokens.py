@@ -12,14 +12,11 @@ from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
 from nemo_aligner.errors import ConfigError, quoted
 
 
-def response_ids(
-    prompt: str, response: str, tokenizer: Any, is_finished: bool = True, empty_block: str = ""
-) -> list[int]:
+def response_ids(prompt: str, response: str, tokenizer: Any, is_finished: bool = True) -> list[int]:
     """Return the token ids of `response` as the model would have to sample it, with one end token if `is_finished`.
 
     Args:
         prompt: the whole text before the response.
-        empty_block: the text to put before a response that has no reasoning; see `chat/legacy_rendering.py`.
 
     Raises:
         ConfigError: if the response has reasoning, but the prompt turns reasoning off.
@@ -27,8 +24,6 @@ def response_ids(
     ends = end_tokens(tokenizer)
     think = template_of(tokenizer).think if has_chat_template(tokenizer) else THINK
     response = _continuing(prompt, without_end_tokens(response, ends), is_finished, think)
-    if response.strip() and not think.split(response)[0]:
-        response = empty_block + response
     response = as_plain_text(response, ends)
     if not (prompt[-1:].isspace() or response[:1].isspace()) and _loses_blanks(tokenizer):
         response = f" {response}"

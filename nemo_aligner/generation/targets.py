@@ -1,12 +1,11 @@
 """Turns existing answers into rollouts. All SFT targets pass through here: files, `--sft-epochs` and `policy.learn`."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from nemo_aligner.chat import legacy_rendering
 from nemo_aligner.chat.answers import RenderedAnswer, render_answer
 from nemo_aligner.chat.messages import is_trained, tools_of
 from nemo_aligner.chat.reasoning import Message
@@ -25,17 +24,9 @@ class Targets:
 
     Attributes:
         tokenizer: the policy's tokenizer, in NeMo's wrapper.
-        legacy_targets, legacy_reading: a resumed run keeps the targets that it began with; see `DataSettings`.
     """
 
     tokenizer: Any
-    legacy_targets: bool = False
-    legacy_reading: bool = False
-
-    @classmethod
-    def of_run(cls, data: Mapping[str, Any], tokenizer: Any) -> "Targets":
-        """Return a `Targets`, which tokenizes SFT targets, with the legacy options in `data` (`model.data`)."""
-        return cls(tokenizer, bool(data.get("legacy_targets")), bool(data.get("legacy_reading")))
 
     def of_answer(self, prompt: Prompt, message: dict, is_finished: bool = True) -> Rollout:
         """Return a rollout whose response is one assistant message, all of whose tokens are trained on.
@@ -48,10 +39,7 @@ class Targets:
             ConfigError: if the chat template cannot express the answer.
         """
         text, is_blank = prompt.record["text"], False
-        if self.legacy_targets:
-            block = "" if self.legacy_reading else legacy_rendering.empty_reasoning_after(text, self.tokenizer)
-            tokens = response_ids(text, message["content"], self.tokenizer, is_finished, block)
-        elif "messages" in prompt.record or self._is_rendered_chat(text):
+        if "messages" in prompt.record or self._is_rendered_chat(text):
             rendered = self._render(prompt, [message], is_finished)
             for problem in rendered.problems:
                 raise ConfigError(problem)
@@ -84,11 +72,8 @@ class Targets:
                 "a response of several messages needs a chat as its prompt, but this prompt is raw text or in a chat "
                 "template already; give it as a list of messages, to a model with a chat template"
             )
-        if self.legacy_targets:
-            rendered = legacy_rendering.render_transcript(self.tokenizer, record, messages)
-        else:
-            escaped = template_of(self.tokenizer).replies_as_plain_text(messages) if is_sampled else messages
-            rendered = self._render(prompt, escaped, is_finished)
+        escaped = template_of(self.tokenizer).replies_as_plain_text(messages) if is_sampled else messages
+        rendered = self._render(prompt, escaped, is_finished)
         if rendered.problems and not is_sampled:
             raise ConfigError(rendered.problems[0])
         if rendered.problems:

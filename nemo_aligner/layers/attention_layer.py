@@ -99,6 +99,3 @@ class AttentionLayer(SelfAttention):
             return heads_SBND
         own_S11A = angles[end - len(heads_SBND) : end].flatten(1)[:, None, None]  # a pack's angles lack one dimension
         return apply_rotary_pos_emb(heads_SBND, own_S11A, self.config)
-
-
-GatedAttention = AttentionLayer  # scripts import it under this name, from `layers.gated_attention`

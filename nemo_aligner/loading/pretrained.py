@@ -10,6 +10,7 @@ from pathlib import Path
 
 from huggingface_hub.utils import WeakFileLock
 
+from nemo_aligner import migration
 from nemo_aligner.checkpoint.archive import check_archive
 from nemo_aligner.convert.hub import check_given, has_weights, local_model, local_tokenizer
 from nemo_aligner.convert.peft_base import base_of
@@ -22,7 +23,6 @@ from nemo_aligner.loading.model_cache import cache_entry, convert_cached, files_
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import check_options, origin_in_words
 from nemo_aligner.log import log, note
-from nemo_aligner.storage.legacy_run_folder import converted_model
 from nemo_aligner.storage.run_folder import kept_for
 from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.terminal import waiting
@@ -166,7 +166,7 @@ def is_same_model(first: str, second: str, run: Path) -> bool:
 
 def _kept_archive(model: str | Path, run: Path) -> Path:
     folder = kept_for(run)
-    if (of_earlier_run := converted_model(model, folder)) is not None:
+    if (of_earlier_run := migration.converted_model(model, folder)) is not None:
         return of_earlier_run
     of_local = folder / f"{Path(model).resolve().relative_to('/')}.nemo"
     is_local = Path(model).exists() or Path(model).is_absolute() or of_local.exists()

@@ -44,7 +44,6 @@ class Endpoint:
     Args:
         url: the base URL, followed by `#name` unless the server has a single model.
         first_record: tells whether prompts are chats or raw texts, which use different routes.
-        may_drop_options: the job was begun by version 0.4.0, which left out sampling options that a server rejected.
 
     Attributes:
         name: the model's name on the server.
@@ -61,15 +60,12 @@ class Endpoint:
         resources: Resources,
         tools: EnvironmentPool | None,
         first_record: Mapping,
-        may_drop_options: bool = False,
     ):
         self._url, _, name = url.partition("#")
         self._sampling, self._concurrency, self._budget = sampling, resources.concurrency, resources.token_budget
         client = ChatClient(self._url, name, resources.api_key_env, REQUEST_TIMEOUT_S, "--api-key-env")
         try:
             options = _options(sampling)
-            for field in options.keys() & {"max_tokens", "temperature", "top_p"} if may_drop_options else ():
-                options[field] = replace(options[field], is_required=False, may_be_too_high=True)
             self.name = client.model = name or _only_model(client)
             self._service = ChatService(client, options, "messages" in first_record, self._budget is not None)
             names = ToolNames(tools_of(first_record) if tools is None else tools.tools)

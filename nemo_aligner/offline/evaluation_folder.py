@@ -37,12 +37,8 @@ class EvaluationFolder:
         self._has_notes = False
         if not is_first_process():
             return
-        if not owner.has_record:
-            if not owner.is_new and (earlier := read_notes(folder)):  # versions before 0.6.0 kept no record
-                for path in filter(Path.exists, [*self._files(earlier["models"]), folder / NOTES, folder / PAGE]):
-                    owner.outputs.adopt(path)
-            elif [*folder.iterdir()] != [owner.folder]:
-                raise ConfigError(f"{folder} exists; give another --output, or remove it")
+        if not owner.has_record and [*folder.iterdir()] != [owner.folder]:
+            raise ConfigError(f"{folder} exists; give another --output, or remove it")
         for given in models.values():
             if Path(given).is_file() and Path(given).resolve().parent == folder.resolve():
                 raise ConfigError(f"{given} is in the folder that this command writes; give another --output")

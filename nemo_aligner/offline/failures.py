@@ -8,7 +8,7 @@ from nemo_aligner.log import log
 from nemo_aligner.rollout import Rollout
 
 TOLERATED_SHARE = 0.01  # of failed prompts, above which the exit code is 1
-SAMPLING_FAILED = "had requests that the server rejected: "  # begins `Completion.error`, also in journals of 0.4.0
+SAMPLING_FAILED = "had requests that the server rejected: "  # begins `Completion.error`
 SCORING_FAILED = "scoring_failed"  # the key in `Rollout.details` of the reason
 _OF_REWARD = "had responses on which "
 

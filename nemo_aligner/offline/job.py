@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from nemo_aligner import migration
 from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, SharedPrompt
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.peft_base import base_of
@@ -29,14 +30,15 @@ from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
-from nemo_aligner.offline.job_rules import JobRules
+from nemo_aligner.offline.job_rules import JobRules, without_unlabelled
 from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
-from nemo_aligner.offline.work_folder import WorkFolder
+from nemo_aligner.offline.stranded_responses import stop_with_responses
+from nemo_aligner.offline.work_folder import JOB, PROMPT_FILE, WorkFolder
 from nemo_aligner.precision import chosen_rounding
 from nemo_aligner.rewards.functions.parameters import OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
@@ -83,9 +85,9 @@ class Job(contextlib.ExitStack):
         super().__init__()
         self._folder, self.hosts = folder, HostReport()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
-        self._may_drop_options, self._num_models = rules.of_release.drops_options, len(models)
+        self._num_models = len(models)
         with waiting("reading the prompts"):
-            settings = replace(settings, form=rules.reading(settings.form, settings.prompts, settings.rewards))
+            settings = replace(settings, form=without_unlabelled(settings.form, settings.prompts, settings.rewards))
             self._local_models = [model for model in models if not is_endpoint(model)]
             options = {model: settings.options_of(model) for model in self._local_models}
             marks = find_answer_marks(options, settings.prompts, settings.form)
@@ -103,7 +105,7 @@ class Job(contextlib.ExitStack):
             self.tools = stack.enter_context(having_tools(**asdict(settings.tools)))
             given = () if self.tools is None else OF_TOOLS
             records = self.prompts.with_places()
-            ruled = rules.applied_to(settings.rewards, has_environment=self.tools is not None)
+            ruled = rules.applied_to(settings.rewards)
             # Which of the other ranks score is known only once a model is loaded.
             signatures = self._join(None) if self._local_models and not is_first_process() else None
             needs_names = any(each.is_label_grader for each in ruled.sources.values())
@@ -209,7 +211,7 @@ class Job(contextlib.ExitStack):
             if "response_tokens" in function.signature.parameters.named:
                 raise ConfigError(f"--reward {name} takes token ids, which an endpoint does not return")
         settings, first = self.settings, self.prompts.read(range(1))[0]
-        return Endpoint(url, settings.sampling, settings.resources, self.tools, first, self._may_drop_options)
+        return Endpoint(url, settings.sampling, settings.resources, self.tools, first)
 
     @contextlib.contextmanager
     def all_ranks(self) -> Iterator[None]:
@@ -271,10 +273,13 @@ class Job(contextlib.ExitStack):
     def check(self, model: str, folder: Path) -> None:
         """Raise ConfigError if the work folder has responses from another model, other prompts or other settings.
 
-        Call it on the first process only.
+        Call it on the first process only. If an upgrade has caused the difference, the responses go to a file.
         """
         work = self._work(folder)
-        work.check(self._sampled_with(model, work))
+        settings = self._sampled_with(model, work)
+        if migration.is_caused_by_upgrade(folder / JOB, changed := work.changed(settings)):
+            stop_with_responses(self._folder or folder, self.settings, f"had another {' and '.join(changed)}")
+        work.check(settings)
 
     def sampler(self, model: str, folder: Path) -> Sampler:
         """Return the `Sampler` that samples and scores one model's responses, and saves them in `folder`.
@@ -290,7 +295,7 @@ class Job(contextlib.ExitStack):
     def _sampled_with(self, model: str, work: WorkFolder) -> dict[str, object]:
         settings, tools, form = self.settings, self.tools, self.settings.form.identity()
         return {
-            "prompt file": [file.fingerprint for file in self.prompts.files],
+            PROMPT_FILE: [file.fingerprint for file in self.prompts.files],
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
             **({} if is_endpoint(model) else self._precision_flags(work)),
@@ -370,7 +375,6 @@ class Job(contextlib.ExitStack):
                 self.tools,
                 may_speculate,
                 self._layouts[model],
-                settings.form.legacy_reading,
                 flags["--precision"],
                 flags["--rounding"],
             )
@@ -401,7 +405,7 @@ def _versions_of_parts(model: str, options: ModelOptions) -> dict[str, str | Non
     """Return the versions of a model's base model and --chat-template, and its --expert-lora-layout, by name.
 
     A resumed job compares them with the saved values. A value is None if the model has no base model or the flag is not
-    given, which also matches the jobs of releases that did not store the value.
+    given, which also matches a job that has not stored the value.
     """
     base = base_of(hub.local_model(model, needs_weights=False), options.base_model, needs_weights=False)
     parts = {"base model": base and base.name, "--chat-template": options.chat_template}

@@ -38,10 +38,7 @@ class JobFolder(Claim):
 
     @property
     def has_record(self) -> bool:
-        """Whether the folder has outputs.json, the list of the job's output files.
-
-        A new job has no such file, nor has a job from before 0.6.0.
-        """
+        """Whether the folder has outputs.json, the list of the job's output files. A new job has no such file."""
         return self._record.exists()
 
     @contextlib.contextmanager
@@ -59,8 +56,7 @@ class JobFolder(Claim):
             self.accept()
             yield
         except Exception:
-            advice, is_released = "the same command continues", rules.version is not None
-            with failing(advice, legacy_exit_codes=is_released) if self._has_work() else contextlib.nullcontext():
+            with failing("the same command continues") if self._has_work() else contextlib.nullcontext():
                 raise
 
     def remove(self) -> None:

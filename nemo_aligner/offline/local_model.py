@@ -62,7 +62,6 @@ def local_model(
     tools: Environments | None,
     may_speculate: bool,
     sizes: tuple[int, int],
-    legacy_reading: bool = False,
     precision: str | None = None,
     rounding: Rounding | None = None,
 ) -> Iterator["LocalModel"]:
@@ -70,7 +69,6 @@ def local_model(
 
     Args:
         sizes: the tensor- and pipeline-parallel sizes, from `parallel_sizes`.
-        legacy_reading: read data rows as versions before 0.7.0 did; see `DataSettings`.
         precision, rounding: as the flags of these names; None is the default.
     """
     num_nodes, per_node = layout_of(resources)
@@ -93,20 +91,19 @@ def local_model(
     with uninitialized_weights():
         policy = restore_policy(archive, overrides, as_served=True)
     with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
-        yield LocalModel(policy, sampling, legacy_reading)
+        yield LocalModel(policy, sampling)
 
 
 class LocalModel:
     """A `RolloutSource` on a policy that is in inference mode."""
 
-    def __init__(self, policy: MegatronGPTRSModel, sampling: Sampling, legacy_reading: bool = False):
-        self._legacy_reading = legacy_reading
+    def __init__(self, policy: MegatronGPTRSModel, sampling: Sampling):
         self._policy, self._detokenizer = policy, Detokenizer(policy.tokenizer, sampling.end_strings)
         self.tokenizer, self._longest = policy.tokenizer, policy.longest_prompt(sampling.max_length)
         self._needs: Mapping[Prompt, Need] = {}
 
     def prompt(self, index: int, record: dict) -> Prompt | str:
-        record = with_text(record, self.tokenizer, self._legacy_reading)
+        record = with_text(record, self.tokenizer)
         tokens = prompt_ids(record["text"], self.tokenizer)
         if not 1 <= len(tokens) <= self._longest:
             return f"are left out: they are empty, or longer than the {self._longest} tokens that the model can read"

@@ -104,7 +104,7 @@ def running_rewards(
         identity: list[object] = [(name, function.signature.description) for name, function in functions.items()]
         if tools is not None and tools.has_reward and sources and ENVIRONMENT_REWARD not in rewards.targets:
             weight = sources["environment"].weight if len(sources) > len(rewards.targets) else 0.0
-        sees = {name: functions[name].signature.decided_sees for name in rewards.sources}
+        sees = {name: functions[name].signature.view for name in rewards.sources}
         decided = replace(rewards.seeing(sees), environment_weight=weight)
         identity += [weights] if is_weighted else []
         identity += [schema] if schema and sources else []

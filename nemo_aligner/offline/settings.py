@@ -62,8 +62,7 @@ class DatasetSettings:
     def identity(self) -> str:
         """A text that identifies these settings.
 
-        The names of the files that mark a job's chunks as complete depend on the text, so it must stay as released
-        versions wrote it.
+        The names of the files that mark a job's chunks as complete depend on the text, so it must not change.
         """
         return repr(self).replace(type(self).__name__, "Selection", 1)
 

@@ -15,18 +15,19 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from nemo_aligner import migration
+from nemo_aligner.device import default_precision
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.failures import SCORING_FAILED, failure_of, mark_failed_scoring, sampling_failed
-from nemo_aligner.offline.legacy_jobs import job_today
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, digest_of_text
 from nemo_aligner.sampling.saved_rollout import text_line
-from nemo_aligner.stored_files import read_record, write_record
+from nemo_aligner.stored_files import SETTINGS_FORMAT, write_record
 
 JOB = "job.json"
+PROMPT_FILE = "prompt file"  # one of its keys
 # Glob patterns
 JOURNALS, MARKERS = (f"{'[0-9]' * 6}.{suffix}" for suffix in ("jsonl", "[0-9a-f]" * 12))
 
@@ -47,20 +48,25 @@ class WorkFolder:
         self.environment, self.is_vote = environment, is_vote
         self.path, self.reward, self._done = path, reward, digest_of_text(f"({reward!r}, {selection})")
 
+    def changed(self, settings: Mapping[str, object]) -> dict[str, object]:
+        """Return those of `settings`, as JSON has them, with which the folder's responses were not sampled."""
+        if not self.has_responses:
+            return {}
+        earlier = self.sampled_with()
+        return {name: value for name, value in json.loads(json.dumps(settings)).items() if earlier.get(name) != value}
+
     def check(self, settings: Mapping[str, object]) -> None:
         """Raise ConfigError if the folder has responses that were sampled with other `settings`."""
-        if not self.has_responses:
-            return
-        earlier, settings = self.sampled_with(), json.loads(json.dumps(settings))
-        for name in changed_keys(earlier, settings):
+        for name, value in self.changed(settings).items():
             raise ConfigError(
-                f"{self.path} has responses of an unfinished job with a different {name} ({earlier.get(name)}, now "
-                f"{settings[name]}); restore it, give another --output, or delete that folder to start over"
+                f"{self.path} has responses of an unfinished job with a different {name} "
+                f"({self.sampled_with().get(name)}, now {value}); restore it, give another --output, or delete that "
+                "folder to start over"
             )
 
     def sampled_with(self) -> dict[str, Any]:
         """Return the settings with which the folder's responses were sampled, and the chunk size, from job.json."""
-        return job_today(read_record(self.path / JOB))
+        return migration.read_job(self.path / JOB, default_precision())
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
         """Start a job in the work folder, or continue the saved one, and return its number of prompts per chunk.
@@ -72,12 +78,12 @@ class WorkFolder:
         """
         self.check(settings)
         if self.has_responses:
-            return read_record(self.path / JOB)["chunk_size"]
+            return self.sampled_with()["chunk_size"]
         self.path.mkdir(parents=True, exist_ok=True)
         # The existing journals have only failures, perhaps because of other settings.
         for of_chunk in (*self.path.glob(MARKERS), *self.path.glob(JOURNALS)):
             of_chunk.unlink()
-        write_record(self.path / JOB, {**settings, "chunk_size": chunk_size})
+        write_record(self.path / JOB, {**settings, "chunk_size": chunk_size}, SETTINGS_FORMAT)
         return chunk_size
 
     @property
@@ -111,10 +117,6 @@ class WorkFolder:
     def lines(self) -> Iterator[dict[str, Any]]:
         """Yield the journal line of every saved response and failure, without its reward."""
         return (entry.line for journal in self._journals() for entry in journal.read() if entry.line)
-
-    def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
-        """Yield the prompt index, response number and score fields of every saved score, under any reward."""
-        return (score for journal in self._journals() for score in journal.all_scores())
 
     def _journals(self) -> Iterator[Journal]:
         return (Journal(file, self.reward) for file in self.path.glob(JOURNALS))

@@ -66,21 +66,13 @@ def fit_schedule_to_run(sched: DictConfig, num_steps: int, resumed: Mapping = Ma
 
 
 def go_on_from_beginning(schedule: LRScheduler, beginning: dict) -> None:
-    """Step a schedule from the state `beginning` to where its checkpoint was, whose state it has.
-
-    If it comes to the checkpoint's rate only with the warm-up of version 0.1.0, it keeps that.
-    """
-    num_steps, rates = schedule.last_epoch, schedule.get_last_lr()
-    known = getattr(schedule, "begins_at_zero", False)
-    for begins_at_zero in (known, not known, known):
-        schedule.begins_at_zero = begins_at_zero  # for compat/nemo/warm_up.py; its checkpoints remember it
-        schedule.load_state_dict(beginning)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", UserWarning)  # asking to step the optimizer first
-            for _ in range(num_steps):  # some schedules compute a rate only from the previous one
-                schedule.step()
-        if schedule.get_last_lr() == rates:
-            return
+    """Step a schedule from the state `beginning` to where its checkpoint was, whose state it has."""
+    num_steps = schedule.last_epoch
+    schedule.load_state_dict(beginning)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)  # asking to step the optimizer first
+        for _ in range(num_steps):  # some schedules compute a rate only from the previous one
+            schedule.step()
 
 
 @contextlib.contextmanager

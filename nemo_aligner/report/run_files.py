@@ -11,7 +11,6 @@ from nemo_aligner.chat.reasoning import mentions_reasoning, without_reasoning
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.reference_calls import needs_call
 from nemo_aligner.labels import LabelSet
-from nemo_aligner.report.legacy_logs import add_missing_columns
 from nemo_aligner.report.references import is_shortened, read_references, reference_of, short_form
 from nemo_aligner.rewards.graders.labels import deciding_text
 from nemo_aligner.terminal import counting
@@ -69,7 +68,10 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), columns)
     if rollouts.empty:
         return rollouts
-    add_missing_columns(rollouts)
+    if "number" not in rollouts:  # in the logs of 0.1.0, all prompts have the same number of responses
+        rollouts["number"] = rollouts.groupby(["step", "prompt"]).cumcount()
+    if "trained_on" not in rollouts:
+        rollouts["trained_on"] = rollouts.kept & rollouts.finished
     rollouts = rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
     if split != "val":
         return rollouts

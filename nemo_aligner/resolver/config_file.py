@@ -6,6 +6,7 @@ from pathlib import Path
 
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner import migration
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Draft, Origin
 from nemo_aligner.configuration.flags import (
@@ -21,12 +22,11 @@ from nemo_aligner.configuration.flags import (
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.literal_text import escaped
 from nemo_aligner.log import log
-from nemo_aligner.resolver.legacy_config_file import spell_out_rules
 from nemo_aligner.resolver.other_names import pointer
 from nemo_aligner.rewards.names import stored_target
 from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, WHOLE_LISTS
 from nemo_aligner.settings import leaves, misspelt, plain, value_at
-from nemo_aligner.stored_files import FORMAT_KEY, check_format
+from nemo_aligner.stored_files import FORMAT_KEY, SETTINGS_FORMAT
 
 _AUTOMATIC = "automatic"
 _AUTOMATIC_COMMENT = """
@@ -36,7 +36,6 @@ _AUTOMATIC_COMMENT = """
 _ORIGINS_COMMENT = """
 # Where the values come from. All others are from the --config file, or are defaults.
 """
-_FORMAT = 1
 # The sections that the command reads before the config is validated. An optional one may be null.
 _REQUIRED = (
     "trainer", "trainer.rs", "exp_manager", "pretrained_checkpoint", "model", "model.data", "model.optim", "model.rs",
@@ -120,7 +119,7 @@ def as_yaml(draft: Draft) -> str:
     ]
     return "".join([
         OmegaConf.to_yaml(escaped(content)), _AUTOMATIC_COMMENT,
-        OmegaConf.to_yaml({_AUTOMATIC: entries, FORMAT_KEY: _FORMAT}), _ORIGINS_COMMENT, *explained,
+        OmegaConf.to_yaml({_AUTOMATIC: entries, FORMAT_KEY: SETTINGS_FORMAT}), _ORIGINS_COMMENT, *explained,
     ])  # fmt: skip
 
 
@@ -158,8 +157,10 @@ def read_file(path: Path, defaults: DictConfig, keeps_automatic: bool = False) -
     `keeps_automatic` is set. Raises ConfigError if the file's sections do not match the sections of `defaults`.
     """
     content = read_config_file(path)
-    check_format(content.pop(FORMAT_KEY, 0), _FORMAT, path)
-    spell_out_rules(content)
+    migration.upgrade_config(content, path)
+    environment = value_at(content, "model.rs.environment")
+    if isinstance(environment, dict) and "reward_weight" in environment and _AUTOMATIC not in content:
+        environment.setdefault("add_reward", True)  # as with the flag; only a run's own file lists every weight
     if keeps_automatic:
         content.pop(_AUTOMATIC, None)
     _remove_automatic(content, path)

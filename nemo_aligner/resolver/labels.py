@@ -66,7 +66,7 @@ def _choose_labelled_column(request: TrainRequest, given: list[str] | None) -> N
     A resumed run that started with the unlabelled rows keeps them, because its validation set would still contain them.
     """
     draft, paths = request.draft, [*request.data.trained, *request.data.validation]
-    began_with_them = request.earlier is not None and request.earlier.model.data.get("labelled_column", "") == ""
+    began_with_them = request.earlier is not None and value_at(request.earlier, LABELLED_COLUMN) == ""
     targets = ["answer", "response", "completion"] if _has_sft(request) else []
     targets += [REFERENCE] if targets and draft.settings.model.data.data_impl != "rollouts" else []
     form, sources = RecordForm.of(draft.values.model.data), Scoring.of(draft.values).sources.values()

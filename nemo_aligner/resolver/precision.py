@@ -27,7 +27,7 @@ def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
     if earlier is None:
         yield Choice(ROUNDING, chosen_rounding(), "so that bf16 keeps small updates")
     else:
-        yield Choice(ROUNDING, value_at(earlier, ROUNDING, "nearest"), AS_BEFORE)
+        yield Choice(ROUNDING, value_at(earlier, ROUNDING), AS_BEFORE)
 
 
 def possible_rounding(draft: Draft) -> Iterator[Choice]:

@@ -36,7 +36,6 @@ from nemo_aligner.resolver.model_class import ModelClass
 from nemo_aligner.resolver.precision import check_resumed_precision
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.rewards.find_function import Revision
-from nemo_aligner.rewards.legacy_pickles import changed_keys
 from nemo_aligner.rewards.names import short_name
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.settings import leaves
@@ -129,7 +128,7 @@ class StoredRun:
         self._has_ended = has_ended
         self.has_work_left = self.has_validation_left or not has_ended
 
-    def check(self, request: TrainRequest, writes_output: Callable[[], bool], only_warns: bool = False) -> None:
+    def check(self, request: TrainRequest, writes_output: Callable[[], bool]) -> None:
         """Raise ConfigError if the command does not match the run in the folder.
 
         The dataset and the reward must be the same, and the precision must allow resuming. If the run is finished, the
@@ -137,8 +136,6 @@ class StoredRun:
 
         Args:
             writes_output: whether the command would export the model; that takes time to find out.
-            only_warns: turn the errors about a finished run into warnings, since versions before 0.6.0 accepted such
-                commands.
         """
         earlier = request.earlier
         for key in KIND_OF_RUN:
@@ -148,13 +145,8 @@ class StoredRun:
             if earlier is not None and self._state:
                 check_resumed_precision(earlier, self._cfg, self._folder)
             return
-        try:
-            self._check_unchanged()
-            self._check_length(request.draft, writes_output)
-        except ConfigError as error:
-            if not only_warns:
-                raise
-            log.warning(str(error))
+        self._check_unchanged()
+        self._check_length(request.draft, writes_output)
 
     def check_inputs(self, earlier: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
         """Warn of data and code that have changed since the run's newest weights, whose inputs were `earlier`.
@@ -172,7 +164,7 @@ class StoredRun:
             )
         before, now = earlier.get(_REVISIONS, {}), inputs.get(_REVISIONS, {})
         inputs = json.loads(json.dumps(inputs))
-        changed = changed_keys({**inputs, **earlier}, inputs)
+        changed = [name for name, value in inputs.items() if earlier.get(name, value) != value]
         for name in inputs:
             has_revisions = name in before and name in now
             is_changed = _is_revised(before[name], now[name]) if has_revisions else name in changed

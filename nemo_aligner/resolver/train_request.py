@@ -16,7 +16,6 @@ from omegaconf.errors import UnsupportedValueType
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
-from nemo_aligner.configuration.legacy_settings import LEGACY_TARGETS, has_legacy_targets
 from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
 from nemo_aligner.data.settings import RESPONSE_FORMAT
@@ -132,9 +131,6 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     of_file = {} if flags.config is None else read_file(flags.config, draft.values)
     request = TrainRequest(draft, model, _data(flags, of_file, draft), folder, earlier_settings(folder))
     _apply_file(draft, of_file, flags, typed)
-    if request.earlier is not None and draft[LEGACY_TARGETS] is None and has_legacy_targets(request.earlier):
-        # The first checks read the targets before the checkpoint's settings are known.
-        draft.overwrite(LEGACY_TARGETS, True, Origin.AUTOMATIC, "as in the resumed run")
     if "run" in flags.given:
         draft.overwrite(_FOLDER, str(folder), Origin.COMMAND_LINE, "--run")
     elif draft[_FOLDER] != str(folder) or not draft.is_given(_FOLDER):

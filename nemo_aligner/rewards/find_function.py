@@ -17,10 +17,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from nemo_aligner import migration
 from nemo_aligner.caller import current_caller
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.package_info import __package_name__
-from nemo_aligner.rewards.legacy_pickles import with_digest_in_0_13
 from nemo_aligner.rewards.reach import Reach, is_users_file
 
 GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
@@ -108,6 +108,7 @@ def find_named(source: Source, what: str) -> Any:
     remedy = f'write "package.module.{example}" or "path/to/file.py:{example}"'
     if not isinstance(target, str):
         raise source.error("is not a string", remedy)
+    target = migration.current_target(target)
     path, is_file, name = target.rpartition(":")
     if not is_file:
         path, _, name = target.rpartition(".")
@@ -132,7 +133,7 @@ def digest_of_files(source: Source, function: Callable) -> str | None:
     files = files_of(source, function) if source.content is None else files_of_pickle(source)
     digest = hashlib.sha256(b"".join([source.content or b"", *map(Path.read_bytes, files)])).hexdigest()
     if source.content is not None:
-        return with_digest_in_0_13(digest, source.content)
+        return migration.digest_of_pickle(source.content, digest)
     return digest if files else None
 
 

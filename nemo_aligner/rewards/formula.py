@@ -22,7 +22,6 @@ _VIEWS = {
         "the reasoning and the answer, without the opening tag if the prompt wrote it",
         "full_with_tag",
     ),
-    "as_sent": ("the text with any reasoning in it, as in the version that began this job", "answer"),
 }
 
 

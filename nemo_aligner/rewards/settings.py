@@ -27,12 +27,12 @@ class FunctionSettings(Section):
         1200, gt=0, description="timeout in seconds for importing the function, and for its first call"
     )
     total_timeout_s: float = Field(3600, gt=0, description="time limit in seconds for one batch, including all retries")
-    sees: Literal["auto", "answer", "full", "full_with_tag", "full_without_tag", "auto_0.5"] = Field(
+    sees: Literal["auto", "answer", "full", "full_with_tag", "full_without_tag"] = Field(
         "auto",
         description="answer: responses without their reasoning; full: with it, and with an opening tag that the "
         "prompt wrote unless made-up responses score better without it; full_with_tag, full_without_tag: set that "
         "form without such a trial; auto: as in the resumed run, otherwise the function's attribute reward_sees, "
-        "otherwise full if its code mentions a reasoning tag; auto_0.5: as in version 0.5.0, where comments count",
+        "otherwise full if its code mentions a reasoning tag",
     )
 
     def __post_init__(self):

@@ -26,11 +26,6 @@ class Answer(ChatText):
     opening_tag: str
     sent: str
 
-    @property
-    def inline(self) -> str:
-        """The response with its reasoning in both tags, also if the prompt has opened the block."""
-        return with_reasoning(self)
-
 
 def response_text(answer: Message, turns: Sequence[Message] | None = None) -> str:
     """Return the text of a response's answer, without the reasoning, as an entry of a reward's `responses`.

@@ -26,7 +26,6 @@ class WeightedSum(Scorer):
         self.description = {name: [weight, each.description] for name, (weight, each) in self._scorers.items()}
         self.record_keys = frozenset(key for _, each in self._scorers.values() for key in each.record_keys)
         self.detail_names = [f"{name}/{key}" for name, (_, each) in self._scorers.items() for key in each.detail_names]
-        self.sees_reasoning = all(getattr(each, "sees_reasoning", True) for _, each in rewards.values())
         self.num_workers = max((each.num_workers for _, each in self._scorers.values()), default=1)
 
     def infer_rm(self, rollout_batch: Mapping) -> ScoresFuture:

@@ -39,7 +39,7 @@ def warn_of_left_out(data: Any, tokenizer: Any) -> None:
     Args:
         data: the section `model.data` of a run with SFT steps.
     """
-    form, targets = RecordForm.of(data), Targets.of_run(data, tokenizer)
+    form, targets = RecordForm.of(data), Targets(tokenizer)
     validated = paths_of(data, "validation") if data.get("validation_impl") == "rollouts" else []
     for path in dict.fromkeys([*paths_of(data, "train"), *validated]):
         if data.data_impl == "rollouts":
@@ -58,7 +58,7 @@ def warn_of_long_answers(data: Any, tokenizer: Any, max_length: int) -> None:
     """
     if data.data_impl == "rollouts":
         return
-    form, targets, labels = RecordForm.of(data), Targets.of_run(data, tokenizer), saved_labels(data)
+    form, targets, labels = RecordForm.of(data), Targets(tokenizer), saved_labels(data)
     lengths: dict[str, int] = {}
     for path in dict.fromkeys(paths_of(data, "train")):
         found = _answer_lengths(PromptFile(path, form), targets, data.seq_length, labels.names if labels else ())
@@ -183,7 +183,7 @@ def _may_exceed(record: dict, response: dict, seq_length: int) -> bool:
 
 
 def _prompt(record: dict, targets: Targets) -> Prompt:
-    return Prompt(NO_TOKENS, record=with_text(record, targets.tokenizer, targets.legacy_reading))
+    return Prompt(NO_TOKENS, record=with_text(record, targets.tokenizer))
 
 
 def _length(rollout: Rollout, targets: Targets) -> int:

@@ -151,7 +151,7 @@ class _Search:
         Also record anything in the row that no chat template could add, such as tools or another system message.
         """
         messages = record.get("messages")
-        if not messages or (not self._form.legacy_reading and is_whole_prompt(record, self._tokenizer)):
+        if not messages or is_whole_prompt(record, self._tokenizer):
             self._add_obstacle(RAW_TEXT, "as in", place)
             return
         if record.get("tools") or any(each.get("tool_calls") for each in messages):

@@ -24,8 +24,7 @@ from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.nlp.gpt.reward_model_classes import REWARD_MODEL_CLASS_DICT, RewardModelType
 from nemo_aligner.models.restore import load_and_override_model_config, load_from_nemo
-from nemo_aligner.rewards.functions.process import TimeLimits
-from nemo_aligner.rewards.functions.scorer import start_reward_function
+from nemo_aligner.rewards.functions.process import TimeLimits, start_reward_function
 from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.rewards.functions.trial import try_openai_grader
 from nemo_aligner.rewards.graders.openai.job_file import read_job

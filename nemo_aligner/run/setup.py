@@ -31,7 +31,6 @@ from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
 from nemo_aligner.models.nlp.gpt.own_optimizer import drop_distributed_optimizer_keys
 from nemo_aligner.models.settings import PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
-from nemo_aligner.run.reward_errors import exit_on_reward_error  # noqa: F401  existing scripts import it here
 
 # Keys of a parameter group that do not come from the config.
 OPTIMIZER_STATE = ("params", "step")

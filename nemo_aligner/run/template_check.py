@@ -100,7 +100,7 @@ def check_targets(model: str | Path, paths: Sequence[str], data: Any) -> None:
     form = RecordForm.of(data)
     if (tokenizer := _tokenizer_of(model, form)) is None:
         return
-    targets = Targets.of_run(data, tokenizer)
+    targets = Targets(tokenizer)
     for path in paths:
         if data.data_impl == "rollouts":
             _check_responses(RolloutFile(path, form), GivenRollouts(targets, sys.maxsize), form)
@@ -149,4 +149,4 @@ def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
 
 def _prompt(place: str, record: dict, tokenizer: Any, form: RecordForm) -> Prompt:
     with naming(place):
-        return Prompt(NO_TOKENS, record=with_text(record, tokenizer, form.legacy_reading))
+        return Prompt(NO_TOKENS, record=with_text(record, tokenizer))

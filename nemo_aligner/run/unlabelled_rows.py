@@ -101,7 +101,7 @@ def _count_unlabelled(file: RecordFile, column: str, must_keep: bool) -> None:
         "with the file on file_row"
     )
     if must_keep:
-        outcome = "they are kept, because an earlier version began this run or job with them; a new one leaves them out"
+        outcome = "they are kept, because the run began with them; a new one leaves them out"
     log.warning(
         f"{len(rows):,} of {len(file):,} rows have no label (-1) in the column {column!r}, such as "
         f"{file.place(rows[0])}; {outcome}"

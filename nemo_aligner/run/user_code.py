@@ -9,14 +9,13 @@ from pathlib import Path
 
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import EnvironmentPool, pool_of
-from nemo_aligner.environments.settings import KEY, AddReward, EnvironmentSettings
+from nemo_aligner.environments.settings import KEY, EnvironmentSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.reference_column import candidate_columns
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.formula import RewardLines, reward_in_words
 from nemo_aligner.rewards.functions.process import FunctionProcess
-from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.trial import Records, Tokenize, try_functions
 from nemo_aligner.rewards.names import short_name
@@ -113,7 +112,7 @@ class UserCode(contextlib.ExitStack):
         return self.with_environment_reward(sources, tools, settings.reward_weight, settings.add_reward)
 
     def with_environment_reward(
-        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: AddReward
+        self, sources: dict[str, RewardSource], tools: EnvironmentPool | None, weight: float, is_added: bool | None
     ) -> dict[str, RewardSource]:
         """Return the rewards `sources`, plus the environment's `get_reward` if it has one that is to be added.
 
@@ -130,9 +129,9 @@ class UserCode(contextlib.ExitStack):
             return {"environment": replace(*sources.values(), weight=weight)} if is_scaled else sources
         if tools is None or not tools.has_reward or not sources or weight == 0:
             return sources
-        if is_added in UNDECIDED:
+        if is_added is None:
             functions = [self.function(each).signature for each in sources.values() if each.target]
-            is_added = (is_added is None and weight != 1) or tools.needs_reward_added(functions)
+            is_added = weight != 1 or tools.needs_reward_added(functions)
         return with_environment_reward(sources, weight) if is_added else sources
 
     def reward_rules(self, scoring: Scoring) -> dict[str, object]:
@@ -143,9 +142,7 @@ class UserCode(contextlib.ExitStack):
         """
         sources, tools = self.reward_sources(scoring), self.tools(scoring)
         functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]
-        rules: dict[str, object] = {
-            f"{each.key}.sees": self.function(each).signature.decided_sees for each in functions
-        }
+        rules: dict[str, object] = {f"{each.key}.sees": self.function(each).signature.view for each in functions}
         if functions and tools is not None and tools.has_reward:
             rules[f"{KEY}.add_reward"] = any(each.target == ENVIRONMENT_REWARD for each in sources.values())
         return rules

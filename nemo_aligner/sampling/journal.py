@@ -2,7 +2,7 @@
 
 Each line is an event: {"response": line}, or {"rewards": [[prompt, number, fields], ...], "by": digest of the reward}.
 The journal of a training step begins with {"settings": ...}.
-Events also have "format": 2. Rewards without it are of version 0.4.0, which judged the reasoning too.
+Events also have "format": 2.
 """
 
 import hashlib
@@ -13,8 +13,6 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nemo_aligner.chat.completion import Completion
-from nemo_aligner.rewards.legacy_identity import earlier_identities, identity_in_0_4
 from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.saved_rollout import SavedRollout
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
@@ -35,7 +33,6 @@ class Entry(NamedTuple):
     key: Key
     line: dict[str, Any] | None = None
     scores: dict[str, Any] | None = None
-    judged_reasoning: bool = False
 
 
 class Journal:
@@ -49,9 +46,6 @@ class Journal:
 
     def __init__(self, path: Path, reward: object):
         self.path, self._reward = path, digest_of_text(repr(reward))
-        self._same_rewards = {self._reward, *map(digest_of_text, earlier_identities(repr(reward)))}
-        in_0_4 = digest_of_text(identity_in_0_4(repr(reward), "as_sent"))
-        self._reward_in_0_4 = None if in_0_4 in self._same_rewards else in_0_4
         self._file: io.BufferedWriter | None = None
 
     def read(self) -> Iterator[Entry]:
@@ -59,10 +53,9 @@ class Journal:
         for event in self._events():
             if (line := event.get("response")) is not None:
                 yield Entry((line["prompt_index"], line["number"]), line)
-            elif self._is_of_this_reward(event):
-                judged_reasoning = FORMAT_KEY not in event and event["by"] in self._same_rewards
+            elif event.get("by") == self._reward:
                 for prompt, number, fields in event["rewards"]:
-                    yield Entry((prompt, number), None, fields, judged_reasoning)
+                    yield Entry((prompt, number), None, fields)
 
     def all_scores(self) -> Iterator[tuple[int, int, dict[str, Any]]]:
         """Return an iterator over (prompt index, rollout number, score fields), from any reward function."""
@@ -73,7 +66,7 @@ class Journal:
         own, others = set[Key](), set[Key]()
         for event in self._events():
             keys = ((prompt, number) for prompt, number, fields in event.get("rewards", ()))
-            (own if self._is_of_this_reward(event) else others).update(keys)
+            (own if event.get("by") == self._reward else others).update(keys)
         return len(others - own)
 
     def _events(self) -> Iterator[dict[str, Any]]:
@@ -83,20 +76,14 @@ class Journal:
                     check_format(event.get(FORMAT_KEY, 0), _FORMAT, self.path)
                     yield event
 
-    def _is_of_this_reward(self, event: dict[str, Any]) -> bool:
-        by = event.get("by", "")
-        return by in self._same_rewards or (FORMAT_KEY not in event and by == self._reward_in_0_4)
-
     def saved(self) -> dict[Key, SavedRollout]:
         """Return each rollout's newest saved response, with its scores if any, by (prompt index, rollout number).
 
         Only scores from the current reward function are included.
         """
         saved: dict[Key, SavedRollout] = {}
-        for key, new_line, scores, judged_reasoning in self.read():
-            line = new_line or saved[key].line
-            is_stale = judged_reasoning and Completion.from_fields(line).answer.block
-            saved[key] = SavedRollout(line, None if is_stale else scores)
+        for key, line, scores in self.read():
+            saved[key] = SavedRollout(line or saved[key].line, scores)
         return saved
 
     def settings(self) -> dict[str, Any]:

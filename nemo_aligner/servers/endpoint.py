@@ -16,9 +16,7 @@ from queue import Empty, SimpleQueue
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log, note
 from nemo_aligner.servers.http_server import HttpServer, Refused, Tensors
-from nemo_aligner.servers.settings import LOOPBACK, MAX_REQUEST_TOKENS  # noqa: F401
 from nemo_aligner.servers.statistics import Statistics
-from nemo_aligner.servers.value_rules import check_inference_config  # noqa: F401  existing scripts import it here
 from nemo_aligner.servers.wire import TensorSpec
 
 MAX_BATCH = 9999999  # rows of a request, as the model's configuration has it

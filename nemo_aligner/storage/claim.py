@@ -31,7 +31,7 @@ def explaining_a_full_disk(advice: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def failing(advice: str, legacy_exit_codes: bool = False) -> Iterator[None]:
+def failing(advice: str) -> Iterator[None]:
     """Turn a full disk or a `ConfigError` within the context into `CommandFailed`.
 
     It wraps work that has changed files, where a `ConfigError` no longer means that the command was rejected. An error
@@ -39,13 +39,12 @@ def failing(advice: str, legacy_exit_codes: bool = False) -> Iterator[None]:
 
     Args:
         advice: follows "make room, and" in the message for a full disk.
-        legacy_exit_codes: a `ConfigError` keeps the exit code 2, as before 0.6.0.
     """
     try:
         with explaining_a_full_disk(advice):
             yield
     except ConfigError as error:
-        if legacy_exit_codes or error.exit_code != ConfigError.exit_code:
+        if error.exit_code != ConfigError.exit_code:
             raise
         raise CommandFailed(*error.args) from error
 
@@ -86,16 +85,15 @@ class Claim:
         self.outputs = Outputs(self._record)
         return self
 
-    def claim_output(self, path: Path, is_resumed: bool = False) -> None:
+    def claim_output(self, path: Path) -> None:
         """Reserve `path` as an output of this command, on rank 0.
 
         If an earlier invocation reserved `path` and its files have been changed or replaced since, warn that the result
-        will be written next to it. `is_resumed` says that an earlier invocation reserved `path`, although the record
-        file does not say so.
+        will be written next to it.
 
         Raises ConfigError if `path` cannot be written, or if it is taken and no earlier invocation has reserved it.
         """
-        if is_first_process() and not self.outputs.claim(path, is_resumed=is_resumed):
+        if is_first_process() and not self.outputs.claim(path):
             log.warning(f"{path} was changed or replaced, so it is kept; the new result will be written beside it")
 
     def accept(self) -> None:

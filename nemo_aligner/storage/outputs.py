@@ -31,7 +31,6 @@ Checksums = dict[str, str]  # by the path of each file within an output; "." for
 # The files of an export that users are meant to edit, each with the name that ours gets next to an edited one
 _SPARE_NAMES = {CARD: SPARE_CARD, MODELFILE: SPARE_MODELFILE}
 _EDITABLE = {*_SPARE_NAMES, *_SPARE_NAMES.values()}
-WITH_PROMPT = " with the prompt"  # ends the `source` of an export with --with-prompt
 
 
 class Outputs:
@@ -53,13 +52,10 @@ class Outputs:
         self._written: dict[str, list[Checksums]] = stored.get("written", {})
         self._sources: dict[str, str] = stored.get("sources", {})
 
-    def claim(self, path: Path, flag: str = "--output", is_resumed: bool = False) -> bool:
+    def claim(self, path: Path, flag: str = "--output") -> bool:
         """Reserve `path` as an output of this command, and return whether the output can be written there.
 
         No file changes; `save` stores the reservation.
-
-        Args:
-            is_resumed: an earlier invocation has reserved `path`, although the record file does not say so.
 
         Returns:
             False if `path` has been taken since an earlier invocation reserved it. The output will go next to it.
@@ -73,21 +69,14 @@ class Outputs:
             raise ConfigError(f"{path} cannot be made ({reason}); give another {flag}")
         is_available = self._is_available(path)
         if self._key(path) not in self._claimed:
-            if not (is_available or is_resumed):
+            if not is_available:
                 raise ConfigError(f"{path} exists; give another {flag}, or remove it")
             self._claimed.append(self._key(path))
         return is_available
 
-    def adopt(self, path: Path, files: Checksums | None = None) -> None:
-        """Record that the run wrote `files` in the output at `path`, so that it may replace them later.
-
-        `files` has their checksums by name. By default, all files that the output has now are recorded.
-        """
-        self._written[self._key(path)] = [checksums_in(path) if files is None else files]
-
-    def has_record_of(self, path: Path) -> bool:
-        """Return whether checksums are recorded for files that the run has written to the output at `path`."""
-        return self._key(path) in self._written
+    def adopt(self, path: Path) -> None:
+        """Record the files that are now in the output at `path` as this command's, so that it may replace them."""
+        self._written[self._key(path)] = [_checksums_of(path, _names_in(path))]
 
     def disown(self) -> None:
         """Forget the recorded outputs, so that a new run in another run's folder does not replace them."""
@@ -111,7 +100,7 @@ class Outputs:
         (files,) = self._written[self._key(path)]
         if files.keys() & {MODELFILE, SPARE_MODELFILE} and not _exists(path / MODELFILE):
             return False
-        files = {name: checksum for name, checksum in files.items() if name not in self._editable(path)}
+        files = {name: checksum for name, checksum in files.items() if name not in _EDITABLE}
         return _present(path, files) == files
 
     def with_source(self) -> Iterator[Path]:
@@ -236,17 +225,9 @@ class Outputs:
             return True
         own = self._own_files(path) if own is None else own
         versions = self._written.get(self._key(path), [])
-        others = {name for files in versions for name in files} - own - self._editable(path)
+        others = {name for files in versions for name in files} - own - _EDITABLE
         is_half_replaced = len(versions) > 1 and path.is_dir()
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
-
-    def _editable(self, path: Path) -> set[str]:
-        """Return the files that a user may edit without protecting the whole output from replacement.
-
-        An edit of the Modelfile of an export with --with-prompt does protect it, on which scripts for 0.11.0 may rely.
-        """
-        has_prompt = self._sources.get(self._key(path), "").endswith(WITH_PROMPT)
-        return _EDITABLE - {MODELFILE} if has_prompt else _EDITABLE
 
     def _own_files(self, path: Path) -> set[str]:
         """Return the names of the files in the output at `path` that are unchanged since the run wrote them.
@@ -271,11 +252,6 @@ class Outputs:
             return str(path.absolute())
         own, parent = self._record.parent.resolve(), path.parent.resolve()
         return f"{os.path.relpath(parent / path.name, own)} of {os.path.relpath(own, parent)}"
-
-
-def checksums_in(path: Path) -> Checksums:
-    """Return the checksums of all files in a folder by their relative paths, or of a single file under "."."""
-    return _checksums_of(path, _names_in(path))
 
 
 def _names_in(path: Path) -> list[str]:

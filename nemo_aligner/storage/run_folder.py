@@ -6,40 +6,36 @@ settings become the run's once it has saved weights. Imports neither torch nor N
     .megatron-rs/settings.yaml   the settings of the newest weights; `<folder>.yaml` is a copy for the user
     .megatron-rs/inputs.json     identifies the code and the data that those weights were trained with
     .megatron-rs/pending.json    both of these for an accepted launch that has not saved weights yet
-    .megatron-rs/origin.json     whether the run began before 0.6.0
     .megatron-rs/outputs.json    the record of `Outputs`
 """
 
-import contextlib
 import hashlib
 import os
 import re
 import shutil
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 import yaml
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from typing_extensions import Self
 
+from nemo_aligner import migration
 from nemo_aligner.configuration.interpolations import protect_escapes
-from nemo_aligner.configuration.legacy_settings import is_before_0_7
 from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
-from nemo_aligner.storage import legacy_run_folder as legacy
+from nemo_aligner.settings import value_at
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
-from nemo_aligner.storage.outputs import WITH_PROMPT
 from nemo_aligner.storage.run_lock import LOCK
 from nemo_aligner.stored_files import read_record, write_atomically, write_record
 
 _STATE = ".megatron-rs"
 _SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
-_ORIGIN = "origin.json"
 _HEADER = "# Written by megatron-rs train, which never replaces this file once it is edited. Checksum: "
 _OWN_FOLDERS = (_STATE, ".lock", "rollouts")
 
@@ -55,16 +51,23 @@ def generated_prompts(folder: Path) -> Path:
 
 
 def earlier_settings(folder: Path) -> DictConfig | None:
-    """Return the saved settings of the run in `folder`; None if it has no weights or no readable settings."""
+    """Return the saved settings of the run in `folder`; None if it has no weights or no readable settings.
+
+    Raises:
+        ConfigError: if a later release has written them.
+    """
     if not _has_weights(folder):
         return None
-    own = folder / _STATE / _SETTINGS
-    with contextlib.suppress(OSError, ValueError, yaml.YAMLError, OmegaConfBaseException):
-        cfg = OmegaConf.load(own if own.exists() else _copy_of_settings(folder))  # before 0.6.0, only the latter
-        if isinstance(cfg, DictConfig) and OmegaConf.select(cfg, "model.rs.top_n_rollouts") and "trainer" in cfg:
-            protect_escapes(cfg)
-            return cfg
-    return None
+    path = migration.settings_of_run(folder / _STATE / _SETTINGS, _copy_of_settings(folder))
+    try:
+        content: Any = OmegaConf.to_container(OmegaConf.load(path))
+    except (OSError, ValueError, yaml.YAMLError, OmegaConfBaseException):
+        return None
+    if not (value_at(content, "model.rs.top_n_rollouts") and "trainer" in content):
+        return None
+    migration.upgrade_run_config(content, path)
+    protect_escapes(cfg := DictConfig(content))
+    return cfg
 
 
 def saved_settings(folder: Path) -> Path | None:
@@ -94,8 +97,7 @@ class RunFolder(Claim):
 
     def __init__(self, folder: Path, output: Path | None, export_options: ExportOptions = PLAIN_EXPORT):
         self.export_options = options = export_options
-        self._form = " with all stop strings" * options.all_stop_strings + WITH_PROMPT * options.with_prompt
-        self._is_of_0_6 = False
+        self._form = " with all stop strings" * options.all_stop_strings + " with the prompt" * options.with_prompt
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
         self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
@@ -106,7 +108,7 @@ class RunFolder(Claim):
         super().__enter__()
         try:
             self._files_before = self._prepared_files()
-            for name in (_ORIGIN, _INPUTS, _PENDING):  # refuses a later format while nothing has changed
+            for name in (_INPUTS, _PENDING):  # refuses a later format while nothing has changed
                 read_record(self._state / name)
             self._check_names_are_free()
             if not _has_checkpoint(self.folder):
@@ -128,31 +130,9 @@ class RunFolder(Claim):
         """The path of the run's settings: next to the run's folder, or inside it if a user's file has that name."""
         return self._copy if self._owns_copy() else self._state / _SETTINGS
 
-    @property
-    def began_before_0_6(self) -> bool:
-        """Whether the folder holds a run that began with a version before 0.6.0."""
-        if not _has_weights(self.folder):
-            return False
-        by_files = legacy.lacks_own_state(self._state / _SETTINGS) and earlier_settings(self.folder) is not None
-        return read_record(self._state / _ORIGIN).get("before_0.6", by_files)
-
-    def note_checkpoint(self, settings: Mapping[str, object] | None) -> None:
-        """Record whether version 0.6.0 began the run, and if so, turn on `all_stop_strings` in `export_options`.
-
-        `settings` are the settings in the run's newest checkpoint. This keeps such a run's exports as they were: only
-        0.6.0 wrote all stop strings without being asked to.
-        """
-        if settings is not None and not self.began_before_0_6:
-            self._is_of_0_6 = read_record(self._state / _ORIGIN).get("0.6", False) or is_before_0_7(settings)
-        if self._is_of_0_6:
-            self.export_options = replace(self.export_options, all_stop_strings=True)
-
     def earlier_inputs(self) -> dict[str, object]:
-        """Return what identifies the code and the data with which the run's newest weights were trained.
-
-        A built-in grader that a run before 0.12.0 has not recorded gets the version that it had then.
-        """
-        return legacy.UNRECORDED_INPUTS | read_record(self._state / _INPUTS) if _has_weights(self.folder) else {}
+        """Return what identifies the code and the data with which the run's newest weights were trained."""
+        return migration.upgraded_inputs(read_record(self._state / _INPUTS)) if _has_weights(self.folder) else {}
 
     def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
         """Mark the checks of this launch of the run as passed, and record its `settings` (YAML text) and its `inputs`.
@@ -162,7 +142,6 @@ class RunFolder(Claim):
         """
         self.accept()
         if is_first_process():
-            write_record(self._state / _ORIGIN, {"before_0.6": self.began_before_0_6, "0.6": self._is_of_0_6})
             self.weights_saved(step)  # an earlier launch may have been killed just after a checkpoint
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
@@ -184,8 +163,6 @@ class RunFolder(Claim):
             return
         text = self._with_header(pending["settings"])
         if self._owns_copy():
-            if self._copy.exists() and not (released := self._copy.read_text(encoding="utf-8")).startswith(_HEADER):
-                write_atomically(self._state / legacy.RELEASED_SETTINGS, released)  # an edit of a value does not show
             write_atomically(self._copy, text)
         write_atomically(self._state / _SETTINGS, text)
         write_record(self._state / _INPUTS, pending["inputs"])
@@ -260,9 +237,6 @@ class RunFolder(Claim):
             raise ConfigError(f"--output {output} overlaps with the run's own files; give another, or another --run")
         if output.suffix == ".nemo" and output.is_dir():
             raise ConfigError(f"--output {output} is a folder; give another name for the archive")
-        may_be_released = self.began_before_0_6 or (_has_checkpoint(self.folder) and not self._record.exists())
-        if may_be_released and not self.outputs.has_record_of(output):
-            legacy.adopt_output(output, self.folder, self.outputs)
         self.claim_output(output)
 
     def _owns_copy(self) -> bool:
@@ -273,9 +247,7 @@ class RunFolder(Claim):
         text, own = self._copy.read_bytes().decode(errors="replace"), self._state / _SETTINGS
         if text == self._with_header(text.partition("\n")[2]):
             return True
-        if own.exists():  # the run may have been renamed, together with its file
-            return own.read_bytes() == self._copy.read_bytes()
-        return not legacy.is_annotated(text) and earlier_settings(self.folder) is not None
+        return own.exists() and own.read_bytes() == self._copy.read_bytes()  # the run was renamed with its file
 
     def _with_header(self, settings: str) -> str:
         """Return `settings` after a header line with a checksum, which shows whether the file has been edited.

@@ -3,20 +3,17 @@
 import contextlib
 import copy
 import functools
-import hashlib
 import inspect
 import json
 import pickle
 import runpy
 import shutil
-import zlib
 from pathlib import Path
 
 import datasets
 import numpy as np
 import pandas as pd
 import pytest
-from tqdm import tqdm
 
 import nemo_aligner
 from nemo_aligner.api import jobs
@@ -32,7 +29,7 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import Source, find_function
-from nemo_aligner.rewards.functions.reasoning_view import TagMentions
+from nemo_aligner.rewards.functions.reasoning_view import mentions_tag
 
 TEXTS = ["", "no", "007", "a\nb", "\nu \\nu \\times\t", 'it\'s "so"\\', "é 日本 \ud83d", " {a: [b]}, # ", "ends\\\n"]
 
@@ -41,12 +38,6 @@ TEXTS = ["", "no", "007", "a\nb", "\nu \\nu \\times\t", 'it\'s "so"\\', "é 日�
 def inputs(tmp_path):
     with inputs_beside(tmp_path / "run", "run") as inputs:
         yield inputs
-
-
-def save_unfinished_job(folder, prompts):
-    """Write the record of a job with the output `out`, whose prompt file had this content."""
-    (folder / "out.partial").mkdir()
-    (folder / "out.partial/job.json").write_text(json.dumps({"prompt file": [[[len(prompts), zlib.crc32(prompts)]]]}))
 
 
 def value_of(keyword, value):
@@ -140,7 +131,7 @@ def test_functions_are_found_again_with_their_variables_and_their_tags(inputs):
     names = inputs.as_names({"reward": [lambda responses: [tag in each for each in responses], json.dumps, "math"]})
     assert names["reward"][1:] == ["json.dumps", "math"]
     function = find_function(source := Source("reward", names["reward"][0]))
-    assert function(["<think>", ""]) == [True, False] and TagMentions.of(source, function, {}).in_code
+    assert function(["<think>", ""]) == [True, False] and mentions_tag(source, function, {})
 
 
 def test_no_call_loses_the_inputs_of_a_run(monkeypatch, tmp_path):
@@ -205,38 +196,6 @@ def test_paths_are_expanded_and_results_survive_a_change_of_folder(monkeypatch, 
     assert str(tmp_path / "trained") in repr(run) and list(rows.table["response"]) == ["a"]
 
 
-def test_only_a_resumed_run_keeps_the_rows_of_0_13(tmp_path, monkeypatch):
-    monkeypatch.setattr(log, "warning", (warnings := []).append)
-    content = b'{"prompt": "a", "tags": "{1}"}\n'
-    (old := tmp_path / f"run_from_python/prompts_{hashlib.sha256(content).hexdigest()[:8]}.jsonl").parent.mkdir()
-    old.write_bytes(content)
-
-    def written(tags):
-        with inputs_beside(tmp_path / "run", "run") as inputs:
-            return json.loads(inputs.data("prompts", [{"prompt": "a", "tags": tags}]).read_text())["tags"]
-
-    assert written({1}) == [1]
-    (tmp_path / "run").mkdir()
-    assert written({2}) == [2] and warnings == []
-    assert written({1}) == "{1}" and ["The job keeps those rows" in each for each in warnings] == [True]
-
-
-@pytest.mark.parametrize("record", ["out.partial/job.json", "out/partial/model/job.json"])
-@pytest.mark.parametrize("container", [list, iter])
-def test_an_unfinished_job_keeps_the_rows_of_0_13(tmp_path, monkeypatch, record, container):
-    monkeypatch.setattr(log, "warning", (warnings := []).append)
-    content = b'{"prompt": "a", "tags": "{1}"}\n'
-    (tmp_path / record).parent.mkdir(parents=True)
-    (tmp_path / record).write_text(json.dumps({"format": 1, "prompt file": [[[len(content), zlib.crc32(content)]]]}))
-
-    def written(output, tags):
-        with inputs_beside(tmp_path / output, "output") as inputs:
-            return json.loads(inputs.data("prompts", container([{"prompt": "a", "tags": tags}])).read_text())["tags"]
-
-    assert [written("other", {1}), written("out", {2}), written("out", "{1}")] == [[1], [2], "{1}"] and warnings == []
-    assert written("out", {1}) == "{1}" and ["give another output" in each for each in warnings] == [True]
-
-
 @pytest.mark.parametrize("columns", [{"messages": "{doc} {q}"}, "{messages: '{doc} {q}'}"])
 def test_objects_are_checked_with_the_calls_columns(inputs, columns):
     with pytest.raises(TypeError, match=r"prompts\[0\]\['doc'\] has the type object"):
@@ -261,61 +220,10 @@ def test_the_label_grader_accepts_an_object_as_a_label_with_a_warning(inputs, mo
     assert ["prompts[0]['label'] has the type object" in each for each in warnings] == [True]
 
 
-def test_an_error_of_the_users_generator_surfaces_after_the_rows_of_a_saved_job(tmp_path):
-    old = b'{"prompt": "a?"}\n'
-    save_unfinished_job(tmp_path, old)
-    with inputs_beside(tmp_path / "out", "output") as inputs, pytest.raises(TypeError, match="NoneType"):
-        inputs.data("prompts", (text + "?" for text in ["a", None, "b"]))
-
-
-@pytest.mark.parametrize("container", [list, iter, lambda rows: tqdm(iter(rows), disable=True)])
-def test_a_job_of_0_13_continues_on_objects_that_a_new_job_rejects(tmp_path, monkeypatch, container):
-    class Point:
-        def __repr__(self):
-            return "Point(1, 2)"
-
-    monkeypatch.setattr(log, "warning", (warnings := []).append)
-    old = b'{"prompt": "a"}\n{"prompt": "Point(1, 2)"}\n{"prompt": "b"}\n'
-    save_unfinished_job(tmp_path, old)
-    with inputs_beside(tmp_path / "out", "output") as inputs:
-        assert inputs.data("prompts", container(["a", Point(), "b"])).read_bytes() == old
-        with pytest.raises(TypeError, match=r"prompts\[1\] has the type Point"):
-            inputs.data("prompts", container(["a", Point(), "c"]))
-    assert ["The job keeps those rows" in each for each in warnings] == [True]
-
-
-@pytest.mark.parametrize(
-    ("rows", "prompts"),
-    [
-        ({8, 1}, [8, 1]),  # in the order of the hashes, as 0.13.0 read it
-        ({8, 1}, [1, 8]),
-        (dict.fromkeys([range(2), range(1)]).keys(), ["range(0, 2)", "range(0, 1)"]),
-        ([pd.DataFrame({"a": [1]})], ["   a\n0  1"]),
-    ],
-)
-def test_a_job_continues_on_the_rows_with_which_it_began(tmp_path, rows, prompts):
-    old = "".join(json.dumps({"prompt": prompt}) + "\n" for prompt in prompts).encode()
-    save_unfinished_job(tmp_path, old)
-    with inputs_beside(tmp_path / "out", "output") as inputs:
-        assert inputs.data("prompts", rows).read_bytes() == old
-
-
-def test_a_table_that_yields_its_column_names_is_rejected_beside_a_saved_job(tmp_path):
-    save_unfinished_job(tmp_path, b"other rows")
-    table = type("Frame", (), {"columns": ["prompt"], "__iter__": lambda self: iter(self.columns)})()
-    with inputs_beside(tmp_path / "out", "output") as inputs, pytest.raises(TypeError, match="convert it to a pandas"):
-        inputs.data("prompts", table)
-
-
-@pytest.mark.parametrize("is_resumed", [False, True])
-def test_an_iterator_may_reuse_one_dict_for_all_rows(tmp_path, is_resumed):
-    old = b'{"prompt": "a", "tags": "{1}"}\n{"prompt": "b", "tags": "{1}"}\n'
-    if is_resumed:
-        save_unfinished_job(tmp_path, old)
+def test_an_iterator_may_reuse_one_dict_for_all_rows(inputs):
     row = {"prompt": None, "tags": {1}}
-    with inputs_beside(tmp_path / "out", "output") as inputs:
-        written = inputs.data("prompts", (row.update(prompt=text) or row for text in "ab")).read_bytes()
-    assert written == (old if is_resumed else old.replace(b'"{1}"', b"[1]"))
+    written = inputs.data("prompts", (row.update(prompt=text) or row for text in "ab")).read_bytes()
+    assert written == b'{"prompt": "a", "tags": [1]}\n{"prompt": "b", "tags": [1]}\n'
 
 
 def test_a_template_can_be_text_and_a_pickle_is_private(inputs):

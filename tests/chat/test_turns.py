@@ -13,6 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.response_tokens import response_ids
 from nemo_aligner.generation.tool_chat import ToolChat
 from nemo_aligner.rewards.functions.scorer import decode_rollouts
+from nemo_aligner.rewards.texts import with_reasoning
 from nemo_aligner.rollout import Prompt, Rollout
 from tests.support.templates import END, HARMONY, SPECIAL, TAGS, TEMPLATES, WITHOUT_THINKING, ByteTokenizer, template
 
@@ -211,7 +212,7 @@ def test_harmony():
     assert tokenizer.decode(tokens) == thought + "<|channel|>final<|message|>Three.<|return|>"
     rollout = Rollout(Prompt(torch.tensor([1])), torch.tensor(tokens), is_end=True)
     (answer,) = decode_rollouts([rollout], tokenizer)["responses"]
-    assert (answer, answer.reasoning, answer.inline) == ("Three.", "Hm.", text)
+    assert (answer, answer.reasoning, with_reasoning(answer)) == ("Three.", "Hm.", text)
     with pytest.raises(ConfigError, match="one per turn"):
         write(tokenizer, assistant_message("", [ADD, ADD]))
 

@@ -3,7 +3,6 @@
 import dataclasses
 import os
 import pickle
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from nemo_aligner.checkpoint.resuming import restoring
 from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.configuration.stored_code import check_stored_setting
 from nemo_aligner.errors import ConfigError
+from tests.stored.samples import unpack
 
 
 class MakesMarker:
@@ -23,10 +23,8 @@ class MakesMarker:
 
 @pytest.fixture
 def checkpoint(tmp_path, monkeypatch):
-    with tarfile.open(Path(__file__).parents[1] / "released/6c3a2ab/runs.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    monkeypatch.chdir(tmp_path)
-    (found,) = tmp_path.glob("command/checkpoints/*-last")
+    monkeypatch.chdir(folder := unpack("0.2.0", tmp_path) / "runs")
+    (found,) = folder.glob("in_the_middle/checkpoints/*-last")
     return found
 
 

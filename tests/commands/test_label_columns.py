@@ -12,7 +12,6 @@ from omegaconf import OmegaConf
 
 from nemo_aligner.data.files import hub
 from nemo_aligner.log import warn_once
-from nemo_aligner.offline.job_rules import JobRules
 from tests.support.commands import cli, dry_run, in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
 from tests.support.mock_endpoint import server  # noqa: F401
@@ -169,12 +168,6 @@ def test_rows_without_a_label_stay_if_it_is_not_read(cli, flags):  # noqa: F811
     assert "40 responses" in cli("score rows.parquet", flags)
 
 
-def test_a_job_of_an_earlier_version_keeps_its_row_numbers(tmp_path):
-    assert not JobRules.read(tmp_path, None).keeps_unlabelled
-    (tmp_path / "rules.json").write_text(json.dumps({"version": None, "sees": {}, "legacy_reading": False}))
-    assert JobRules.read(tmp_path, None).keeps_unlabelled
-
-
 def test_sft_leaves_out_rows_without_a_label(plan):
     _, text, warnings = plan("--rollouts", write_classes("rows.parquet", LABELS), "--columns", "{response: label}")
     assert "Prompts: 24 for training" in text and "#   > 0" in text and "rows.parquet, row 1" in warnings
@@ -224,7 +217,7 @@ def test_a_run_of_an_earlier_version_keeps_its_rows(plan, monkeypatch):
         "{answer: label}",
     )
     earlier = plan(*given)[0]
-    del earlier.model.data.labelled_column
+    earlier.model.data.labelled_column = ""  # as the migration has it
     monkeypatch.setattr("nemo_aligner.resolver.train_request.earlier_settings", lambda folder: earlier)
     for _ in range(2):
         earlier, _, warnings = plan(*given)

@@ -147,7 +147,8 @@ def test_a_job_loads_the_model_in_its_precision_and_keeps_it_with_its_rounding(t
     cli(f"evaluate {job} {BF16}", code=1)
     assert "with a different --precision (bf16, now float32)" in cli(f"evaluate {job} --precision 32", code=2)
     (saved,) = Path("out").rglob("job.json")
-    saved.write_text(json.dumps({k: v for k, v in json.loads(saved.read_text()).items() if k != "--rounding"}))
+    of_0_9 = {key: value for key, value in json.loads(saved.read_text()).items() if key != "--rounding"}
+    saved.write_text(json.dumps(of_0_9 | {"format": 1}))
     Path("broken").unlink()
     cli(f"evaluate {job}")  # as a job of 0.9.0, which stored no rounding
     assert loaded == [(torch.bfloat16, "stochastic"), (torch.bfloat16, "nearest")]

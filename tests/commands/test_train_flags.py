@@ -8,7 +8,6 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.configuration.config_checks import check_rs_config
-from nemo_aligner.configuration.run_settings import with_implicit_settings
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process, started_layout
@@ -175,12 +174,6 @@ def test_first_guesses_get_a_pointer(invoke, arguments, message):
     Path("trl.yaml").write_text("lora_r: 8")
     result = invoke("train", __file__, *DATA, *arguments)
     assert result.exit_code == 2 and message in result.output
-
-
-def test_a_run_of_release_a7aec6e_keeps_its_system_column_as_data():
-    old, newer = {"model.seed": 1}, {"model.seed": 1, "trainer.precision": 32}
-    assert with_implicit_settings(old)["model.data.system_column"] is False
-    assert "model.data.system_column" not in with_implicit_settings(newer)
 
 
 def test_an_environment_can_give_the_task_and_the_reward(invoke):

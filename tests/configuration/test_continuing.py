@@ -64,6 +64,5 @@ def test_an_interpolation_that_fitted_stays_one(cfg):
 def test_a_new_run_and_one_without_hydra_keep_their_settings(cfg):
     before = OmegaConf.to_container(cfg)
     assert resume(draft_of_script(cfg)) == []
-    before["model"]["data"] = {"legacy_reading": True, "legacy_targets": True}  # a resumed run keeps these in any case
     cfg.exp_manager.resume_from_checkpoint = None
     assert resume(draft_of(cfg, [])) == [] and cfg.model == before["model"]

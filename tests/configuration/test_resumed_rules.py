@@ -1,6 +1,5 @@
-"""A resumed run scores as the version that began it did, unless the user says otherwise."""
+"""A resumed run scores as it did when it began, unless the user says otherwise."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -11,28 +10,23 @@ from tests.support.resolving import request_of
 
 SEES, ADDS = "model.rs.reward.sees", "model.rs.environment.add_reward"
 STORED = {"trainer.precision": 32, "model.rs.reward.target": "r.py:f", "model.rs.environment.reward_weight": 1.0}
-OF_0_5 = {"hyper_parameters": {"cfg": {"rs": {"generation": {"speculative_samples": True}}}}}
-DECIDED = {"rs_version": "0.6.0", "rs_settings": {**STORED, SEES: "answer", ADDS: False}}
+DECIDED = {"rs_settings": {**STORED, SEES: "answer", ADDS: False}}
 
 
 @pytest.mark.parametrize(
-    ("common", "logged", "flags", "expected"),
+    ("common", "flags", "expected"),
     [
-        ({}, ["num_tokens", "finished"], {}, ("full", True)),
-        ({}, ["finished", "num_tokens"], {}, ("auto_0.5", "auto_0.5")),
-        (OF_0_5, [], {}, ("auto_0.5", "auto_0.5")),
-        (DECIDED, [], {}, ("answer", False)),
-        (DECIDED, [], {"reward_sees": ["full"], "environment_weight": 1.0}, ("full", True)),
+        ({}, {}, ("auto", None)),
+        (DECIDED, {}, ("answer", False)),
+        (DECIDED, {"reward_sees": ["full"], "environment_weight": 1.0}, ("full", True)),
     ],
 )
-def test_rules(tmp_path, monkeypatch, common, logged, flags, expected):
+def test_rules(tmp_path, monkeypatch, common, flags, expected):
     monkeypatch.chdir(tmp_path)
     (checkpoint := Path("run/checkpoints/step=1-last")).mkdir(parents=True)
     counters = {"step": 1, "consumed_samples": 1, "epoch": 0, "rs_optimization_step": 1}
     torch.save({"rs_trainer": counters, "rs_settings": STORED, **common}, checkpoint / "common.pt")
     (checkpoint / "metadata.json").touch()
-    Path("run/rollouts").mkdir()
-    Path("run/rollouts/train_rank0.jsonl").write_text(json.dumps(dict.fromkeys(logged)) + "\n")
     flags = {"prompts": ["p.jsonl"], "reward": ["r.py:f"], "environment": "r.py:Game", **flags}
     request = request_of("model", flags, ["exp_manager.explicit_log_dir=run"], Path("run"))
     resume(request.draft)

@@ -30,7 +30,7 @@ def split(file, seed=1, **data):
 
 
 def questions(file, rows) -> list[str]:
-    return [record["messages"][-1]["content"] for record in file.read(rows)]
+    return [record.get("text") or record["messages"][-1]["content"] for record in file.read(rows)]
 
 
 def test_a_sample_is_held_out_that_content_and_seed_determine(write):
@@ -70,7 +70,7 @@ class Run:
         ((train, validation, _),) = kept.restored([file], splits, self.data)
         found = (
             questions(*train),
-            [record["messages"][-1]["content"] for record in map(validation[0].__getitem__, validation[1])],
+            questions(*validation),
         )
         self.num_trained = self.num_trained or len(found[0])
         return found
@@ -103,6 +103,16 @@ def test_a_held_out_prompt_stays_so_if_only_its_tools_change(tmp_path):
     run = Run(tmp_path / "held_out", SAMPLE)
     before = run.start(with_schema('{"city": {}}'))  # as 0.12.0 read a table's Json() values
     assert run.start(with_schema({"city": {"type": "string"}})) == before
+
+
+def test_a_held_out_text_stays_so_once_it_is_read_as_a_question(tmp_path):
+    def under(column) -> PromptFile:
+        (tmp_path / "a.jsonl").write_text("".join(json.dumps({column: each}) + "\n" for each in SUBJECTS))
+        return PromptFile(str(tmp_path / "a.jsonl"))
+
+    run = Run(tmp_path / "held_out", SAMPLE)
+    before = run.start(under("text"))
+    assert run.start(under("question")) == before
 
 
 @pytest.mark.parametrize("in_parts", [False, True])
@@ -167,14 +177,6 @@ def test_named_files_of_held_out_prompts_stay_so_when_they_change(write, tmp_pat
     assert start(SUBJECTS[:80], SUBJECTS[80:]) == (SUBJECTS[:80], SUBJECTS[80:]) and not caplog.messages
     with caplog.at_level(logging.WARNING):  # the data was divided again
         assert start([*SUBJECTS[20:], "new"], SUBJECTS[:20]) == ([*SUBJECTS[20:80], "new"], SUBJECTS[80:])
-
-
-def test_runs_of_earlier_versions_keep_their_split(write, tmp_path):
-    run = Run(tmp_path / "held_out", {"splits_string": "80,20,0"})
-    run.num_trained = 80
-    new = [f"new {number}" for number in range(60)]
-    assert run.start(write(SUBJECTS + new)) == (SUBJECTS[:80] + new, SUBJECTS[80:])
-    assert run.start(write(new + SUBJECTS)) == (new + SUBJECTS[:80], SUBJECTS[80:])
 
 
 @pytest.mark.parametrize("total", range(0, 30))

@@ -26,7 +26,7 @@ from nemo_aligner.data.nlp.held_out import KeptPrompts
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
-from nemo_aligner.data.nlp.rollout_file import RolloutFile, read_response
+from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.literal_text import protected
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.offline.scored_file import ResponseFile
@@ -288,14 +288,6 @@ def test_a_prompt_in_an_unusual_template_is_not_wrapped_again(chat_model, log_li
 )
 def test_a_question_about_tags_stays_a_question(question):
     assert with_prompt({"prompt": question})["messages"] == user(question)
-
-
-def test_the_legacy_reading_is_that_of_0_6():
-    write("table.jsonl", [{"prompt": "one?", "response": "1"}])
-    form = RecordForm(legacy_reading=True)
-    assert RolloutFile("table.jsonl", form)[0]["text"] == "one?"
-    assert with_prompt({"prompt": rendered("one?")}, form)["messages"] == user(rendered("one?"))
-    assert repr(form) == repr(RecordForm())  # which identifies the saved rewards of `score`
 
 
 def test_the_first_logs_have_no_record():

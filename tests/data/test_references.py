@@ -5,10 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.commands import scoring
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.nlp.references import ResponseSource
 from nemo_aligner.offline.scored_file import ResponseFile
 from tests.support.commands import invoke  # noqa: F401
 from tests.support.files import write
@@ -103,39 +101,6 @@ def test_score_refuses_a_file_without_references(invoke):  # noqa: F811
     before = Path("rows.jsonl").read_text()
     assert invoke("score", "rows.jsonl", "--reward", "exact_match").exit_code == 2
     assert Path("rows.jsonl").read_text() == before
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "is_void"),
-    [
-        ("completion after a chat", True),
-        ("response", False),
-        *exhaustive([("part of answers", True), ("moved from answer", True)]),
-    ],
-)
-def test_scores_that_0_7_saved_against_the_response_are_computed_again(name, is_void, invoke, monkeypatch):  # noqa: F811
-    row_with, columns = PLACES[name]
-    write("rows.jsonl", [{**row_with(text), "solution": "4"} for text in RESPONSES])
-    command = (
-        "score",
-        "rows.jsonl",
-        "--reward",
-        "exact_match",
-        "--columns",
-        json.dumps(columns),
-        "--output",
-        "out.jsonl",
-    )
-    with monkeypatch.context() as as_in_0_7:
-        identity = scoring._identity
-        as_in_0_7.setattr(scoring, "_identity", lambda *arguments: identity(*arguments)[:3])
-        as_in_0_7.setattr(ResponseSource, "reference", lambda source, *_: (source.text, "answer"))
-        as_in_0_7.setattr(scoring.JobFolder, "remove", lambda _: None)  # as if it had been stopped at its end
-        assert invoke(*command).exit_code == 0
-    assert rewards("out.jsonl") == [1, 1, 1, 1]
-    assert ("warning: 4 " in invoke(*command).output) == is_void
-    assert rewards("out.jsonl") == ([1, 0, 1, 0] if is_void else [1, 1, 1, 1])
 
 
 def evaluate(invoke, prompts, reward, columns=None):  # noqa: F811

@@ -42,21 +42,6 @@ def weights_of_command(model, *flags) -> bytes:
     return Path("of_command/model.safetensors").read_bytes()
 
 
-@pytest.mark.parametrize("job", [nemo_aligner.generate, nemo_aligner.evaluate])
-def test_a_job_that_began_with_printed_sets_is_continued(job, server, caplog):  # noqa: F811
-    def run(as_cell):
-        rows = [{"question": f"fox {number}", "answer": "4", "tags": as_cell({number})} for number in range(20)]
-        job(server.url, prompts=rows, reward="exact_match", n=1, output="out")
-
-    server.answer = lambda request: error(400, "too long") if "fox 19" in str(request) else reply("4")
-    with contextlib.suppress(ConfigError):
-        run(str)  # 0.13.0 wrote a set as its text
-    server.answer, server.requests = lambda request: reply("4"), []
-    run(set)
-    assert [request["messages"][0]["content"] for request in server.requests] == ["fox 19"]
-    assert "The job keeps those rows" in caplog.text
-
-
 def test_a_mistake_names_the_keyword():
     with pytest.raises(ConfigError, match="Invalid value for 'max_length'"):
         nemo_aligner.train("model", prompts=ROWS, reward="math", max_length=0)

@@ -12,7 +12,7 @@ from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.generation.environments import Outcome
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.functions.scorer import start_reward_function
+from nemo_aligner.rewards.functions.process import start_reward_function
 from nemo_aligner.rewards.trl import ChatText
 from tests.support.episodes import CHAT, ask, play, score
 

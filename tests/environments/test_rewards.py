@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.configuration.run_settings import with_implicit_settings
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import with_tools
 from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.resolver.offline_request import rewards_of
 from nemo_aligner.rewards.find_function import Source, find_named
-from nemo_aligner.rewards.functions.scorer import load_reward_function, start_reward_function
+from nemo_aligner.rewards.functions.process import start_reward_function
+from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.run.user_code import UserCode
 from tests.support.episodes import play, score
 from tests.support.resolving import given, request_of
@@ -257,10 +257,3 @@ def test_training_calls_get_reward_once(closing):
         function, pool = user_code.function(source), user_code.tools(Scoring.of(cfg))
         pool.prepare_for([function.signature])
         assert score(function, [play(pool)]).rewards.tolist() == [0.5]
-
-
-def test_a_run_of_version_0_3_resumes_without_get_reward():
-    section = "model.rs.environment"
-    stored = {"trainer.precision": 32, f"{section}.target": "lakes.py:Lake", f"{section}.num_at_once": 256}
-    assert with_implicit_settings(stored)[f"{section}.reward_weight"] == 0
-    assert with_implicit_settings({**stored, f"{section}.reward_weight": 1})[f"{section}.reward_weight"] == 1

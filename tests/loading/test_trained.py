@@ -1,7 +1,6 @@
 """What a run of a released version has trained, given as a model: its folder, or any of its checkpoints."""
 
 import shutil
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -14,24 +13,18 @@ from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading import trained
 from nemo_aligner.loading.pretrained import archive_for_run, as_archive
-from tests.support.tiers import NEWEST_RELEASE, exhaustive_except
+from tests.stored.samples import NEWEST, unpack
+from tests.support.tiers import exhaustive_except
 
-RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs.tar.xz"))
 
-
-@pytest.fixture(
-    params=exhaustive_except(RELEASED, *(path for path in RELEASED if path.parent.name == NEWEST_RELEASE)),
-    ids=lambda path: path.parent.name,
-)
+@pytest.fixture(params=exhaustive_except(["0.1.0", NEWEST], NEWEST))
 def runs(request, tmp_path, monkeypatch):
     """The working directory, with stored runs. Their model was in another place when they began."""
-    with tarfile.open(request.param) as archive:
-        archive.extractall(tmp_path, filter="data")
-    monkeypatch.chdir(tmp_path)
+    monkeypatch.chdir(folder := unpack(request.param, tmp_path) / "runs")
     for run in ("finished", "adapters"):
         Path(f"{run}_pretrained").mkdir()
         Path(f"{run}_pretrained/tiny.nemo").hardlink_to("tiny.nemo")
-    return tmp_path
+    return folder
 
 
 @pytest.fixture

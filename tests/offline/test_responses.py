@@ -8,8 +8,6 @@ import pytest
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
-from nemo_aligner.offline.work_folder import WorkFolder
-from nemo_aligner.sampling.journal import digest_of_text
 from tests.support.files import read, write
 from tests.support.mock_endpoint import error, reply
 
@@ -91,14 +89,6 @@ def test_a_function_that_takes_the_reasoning_gets_the_answer_beside_a_format_rew
     write("r.jsonl", [{"question": "q", "response": "<think>41</think>42"}])
     cli("score r.jsonl --reward both.py:seen")
     assert read("r.jsonl")[0]["details"] == {"answer": "42", "reasoning": "41"}
-
-
-def test_saved_scores_that_judged_the_reasoning_are_not_reused(tmp_path):
-    work = WorkFolder(tmp_path, "reward", None)
-    lines = [{"prompt_index": 0, "number": at, "response": text} for at, text in enumerate(["<think>a</think>b", "b"])]
-    scores = {"rewards": [[0, number, {"reward": 1.0}] for number in (0, 1)], "by": digest_of_text("'reward'")}  # 0.4.0
-    write(work.journal(0).path, [*({"response": line} for line in lines), scores])
-    assert [each.reward for each in next(work.groups(0, {0: {}}))] == [None, 1]
 
 
 def test_graders_judge_the_answer_after_reasoning_that_the_prompt_opened(cli):

@@ -1,6 +1,5 @@
 """What a reward sees and how the environment's reward counts: a flag, else the job's earlier rule, else the code."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -8,7 +7,7 @@ import pytest
 from nemo_aligner.rollout import NO_TOKENS, Prompt
 from nemo_aligner.sampling.rollout_lines import from_line
 from tests.support.files import read, write
-from tests.support.mock_endpoint import error, reply
+from tests.support.mock_endpoint import reply
 
 TEXT = "<think>so</think>8"
 SEEN = "def seen(responses):\n    return [{'score': 1, 'text': str(each)} for each in responses]\n"
@@ -89,42 +88,16 @@ def test_score_adds_the_saved_reward_of_the_environment(cli):
     assert [(row["reward"], row["reward_half"]) for row in read("r.jsonl")] == [(2.5, 0.5), (None, 0.5)]
 
 
-@pytest.mark.parametrize(
-    ("began", "flags", "expected"),
-    [
-        pytest.param("with a flag", "", TEXT, marks=pytest.mark.slow),
-        pytest.param("with a flag", "--reward-sees answer", "8", marks=pytest.mark.slow),
-        pytest.param("in 0.5.0, with a tag in a comment", "", TEXT, marks=pytest.mark.slow),
-        pytest.param("in 0.5.0", "", "8", marks=pytest.mark.slow),
-        ("in 0.4.0", "", TEXT),
-    ],
-)
-def test_a_resumed_job_keeps_its_rule(cli, server, began, flags, expected):
-    Path("plain.py").write_text(FAILING + ("# <think>\n" if "comment" in began else ""))
+@pytest.mark.slow
+@pytest.mark.parametrize(("flags", "expected"), [("", TEXT), ("--reward-sees answer", "8")])
+def test_a_resumed_job_keeps_its_rule(cli, server, flags, expected):
+    Path("plain.py").write_text(FAILING)
     server.answer = lambda request: reply(TEXT)
     Path("broken").touch()
     cli("generate", server.url, JOB, "--reward plain.py:seen --reward-sees full", code=1)
     Path("broken").unlink()
-    if began != "with a flag":
-        as_released(Path("out.jsonl.partial"), "0.4.0" in began)
     cli("generate", server.url, JOB, "--reward plain.py:seen", flags)
     assert seen() == {expected}
-
-
-def test_a_job_of_0_4_finishes_without_the_option_that_its_server_rejects(cli, server):
-    server.answer = lambda request: error(400, "no") if request["messages"][0]["content"] == "q0" else reply("old")
-    cli("generate", server.url, JOB, "--temperature 0.7", code=1)
-    as_released(Path("out.jsonl.partial"), is_0_4=True)
-    server.answer = server.greet = lambda request: error(400, "no") if "temperature" in request else reply("new")
-    cli("generate", server.url, JOB, "--temperature 0.7")  # which also replaces the output of its first start
-    assert [row["response"] for row in read("out.jsonl")] == ["new"] + ["old"] * 5
-
-
-def as_released(folder, is_0_4):
-    for name in ("rules.json", "outputs.json"):
-        (folder / name).unlink()
-    job = json.loads((folder / "job.json").read_text())
-    (folder / "job.json").write_text(json.dumps({key: job[key] for key in job if not is_0_4 or key != "--extra-body"}))
 
 
 def test_discarded_rewards_are_announced(cli):

@@ -106,13 +106,12 @@ def test_constant_steps_alone_hold_a_tenth_of_the_rate():
         assert OmegaConf.to_container(optim)["sched"] == unchanged
 
 
-def test_a_run_that_began_with_constant_steps_or_a_warm_up_from_zero_keeps_them():
+def test_a_resumed_run_keeps_its_constant_steps_and_its_place_in_the_schedule():
     sched = OmegaConf.create({**OF_NEMO_ALIGNER, "warmup_steps": 4})
     fit_schedule_to_run(sched, 100, {"model.optim.sched.constant_steps": 1000})
     assert sched.constant_steps == 1000
     earlier, later = schedule(100, warmup_steps=4), schedule(100, warmup_steps=4)
     beginning = later.state_dict()
-    earlier.begins_at_zero = True
     for _ in range(3):
         earlier.optimizer.step()
         earlier.step()

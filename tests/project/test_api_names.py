@@ -10,7 +10,6 @@ from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import NLPAdapterModel
 import nemo_aligner
 from nemo_aligner import package_info
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface, Inferrable, SupervisedInterface
-from nemo_aligner.moved import MOVED
 from tests.support.contract import NAMES, PACKAGE_INFO, SIGNATURES
 
 
@@ -105,14 +104,3 @@ def test_parallel_state_falls_through():
     assert parallel_state.get_tensor_model_parallel_rank is of_megatron.get_tensor_model_parallel_rank
     with pytest.raises(AttributeError, match="no_such_name"):
         _ = parallel_state.no_such_name
-
-
-@pytest.mark.parametrize("old", MOVED)
-def test_a_moved_module_answers_at_its_old_path(old):
-    new = importlib.import_module(f"nemo_aligner.{MOVED[old]}")
-    name = next(name for name in vars(new) if not name.startswith("_"))
-    assert getattr(importlib.import_module(f"nemo_aligner.{old}"), name) is getattr(new, name)
-    at_old, at_new = {}, {}
-    exec(f"from nemo_aligner.{old} import *", at_old)
-    exec(f"from {new.__name__} import *", at_new)
-    assert at_old.keys() == at_new.keys()

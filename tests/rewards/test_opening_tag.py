@@ -17,7 +17,6 @@ from nemo_aligner.rewards.functions import doubled_tag, opening_tag, tag_warning
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.functions.doubled_tag import watch_for_doubled_tag
 from nemo_aligner.rewards.functions.process import start_reward_function
-from nemo_aligner.rewards.functions.reasoning_view import TagMentions
 from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.rewards.functions.trial import try_opening_tag
 from nemo_aligner.rewards.graders.server import _texts
@@ -535,7 +534,9 @@ def test_learn_accepts_a_doubled_tag(prefix):
     ],
 )
 def test_a_declaration_ends_the_scan_and_the_trial(tmp_path, monkeypatch, declared, setting, expected):
-    monkeypatch.setattr(TagMentions, "of", lambda *_: pytest.fail("the source was scanned"))
+    monkeypatch.setattr(
+        "nemo_aligner.rewards.functions.call.mentions_tag", lambda *_: pytest.fail("the source was scanned")
+    )
     (tmp_path / "mine.py").write_text(CODE.format("is_whole(x)") + f"f.reward_sees = {declared!r}")
     function = load_function(Source("reward", f"{tmp_path}/mine.py:f"), {}, sees=setting)
     scores(function, RIGHT)

@@ -17,10 +17,10 @@ import torch
 from omegaconf import OmegaConf
 from tritonclient.utils import InferenceServerException
 
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rewards.functions import server as function_server
-from nemo_aligner.rewards.functions.scorer import RewardError, load_reward_function
+from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.rewards.functions.scoring import Scores
 from nemo_aligner.rewards.functions.server import PythonRewardServer
 from nemo_aligner.servers import endpoint

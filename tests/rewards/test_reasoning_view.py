@@ -34,8 +34,7 @@ def load(tmp_path):
 def test_comments_and_docstrings_do_not_count(load, line, expected):
     code = f"def f(responses):\n    {line}\n    return responses\n"
     assert load(code)([""], [RESPONSE]) == [expected]
-    assert load(code, "auto_0.5")([""], [RESPONSE]) == [TEXT]
-    assert (load(code).description == load(code, "auto_0.5").description) == (expected == TEXT)
+    assert (load(code).description == load(code, "full").description) == (expected == TEXT)
 
 
 @pytest.mark.parametrize(
@@ -51,11 +50,6 @@ def test_comments_and_docstrings_do_not_count(load, line, expected):
 def test_a_column_or_a_default_wins_over_the_reasoning(load, parameter, record, expected):
     function = load(f"def f(responses, {parameter}):\n    return reasoning\n")
     assert function([""], [RESPONSE], records=[record]) == expected
-
-
-def test_reasoning_that_came_apart_stays_apart_as_in_0_4(load):
-    apart = response_text(Message.parse({"role": "assistant", "content": "8", "reasoning_content": "so"}))
-    assert load("def f(responses):\n    return responses\n", "as_sent")(["", ""], [RESPONSE, apart]) == [TEXT, "8"]
 
 
 @pytest.mark.parametrize("view", ["raw_responses", "response_tokens", "reasoning"])

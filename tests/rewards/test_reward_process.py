@@ -12,9 +12,9 @@ import torch
 
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.log import log
-from nemo_aligner.rewards.functions.process import FunctionProcess, TimeLimits
-from nemo_aligner.rewards.functions.scorer import PythonRewardModel, score, start_reward_function
-from nemo_aligner.rewards.functions.scoring import scores_of
+from nemo_aligner.rewards.functions.process import FunctionProcess, TimeLimits, start_reward_function
+from nemo_aligner.rewards.functions.scorer import PythonRewardModel
+from nemo_aligner.rewards.functions.scoring import score, scores_of
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
 from nemo_aligner.workers import retry
 from tests.support.fake_trainer import EOS, Tokenizer, make_trainer, noting
@@ -311,7 +311,7 @@ def test_a_module_that_hangs_or_fails_is_refused(start):
 
 PROGRAM = """
 import os, signal
-from nemo_aligner.rewards.functions.scorer import start_reward_function
+from nemo_aligner.rewards.functions.process import start_reward_function
 process = start_reward_function("rewards.py:light")
 print(process._worker.pid, flush=True)
 os.kill(os.getpid(), signal.SIGKILL)

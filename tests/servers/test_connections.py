@@ -67,3 +67,12 @@ def test_every_route(port):
     routes = ["", "/", "/health/live", "/health/ready", "/models/m", "/models/m/ready", "/models/m/versions/1/config"]
     assert {ask(port, "GET", f"/v2{route}")[0] for route in routes} == {200}
     assert {ask(port, "GET", route)[0] for route in ("/", "/v2/models/other", "/v2/models/m/infer")} == {404}
+
+
+@pytest.mark.parametrize("route", ["", "/ready", "/config", "/versions/1", "/versions/1/ready", "/versions/1/config"])
+def test_the_routes_of_tritons_protocol_answer(port, route):
+    connection = http.client.HTTPConnection("127.0.0.1", port)
+    for path in ("/v2", "/v2/health/live", "/v2/health/ready", f"/v2/models/m{route}"):
+        connection.request("GET", path)
+        response = connection.getresponse()
+        assert response.status == 200 and isinstance(json.load(response), dict)

@@ -1,7 +1,6 @@
 """Cases of `RunFolder` that `tests/commands/test_ownership.py` does not draw."""
 
 import errno
-import json
 import os
 import shutil
 from pathlib import Path
@@ -10,7 +9,7 @@ import pytest
 
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.setup import CustomLoggerWrapper
-from nemo_aligner.storage.outputs import WITH_PROMPT, Outputs
+from nemo_aligner.storage.outputs import Outputs
 from nemo_aligner.storage.run_folder import RunFolder, saved_settings
 
 RUN = Path("runs/a")
@@ -72,20 +71,12 @@ def test_a_folder_with_the_users_own_rollouts_is_refused():
     assert os.listdir("task") == ["rollouts"]
 
 
-@pytest.mark.parametrize(("note", "kept_in"), [("", "a/.megatron-rs/released_settings.yaml"), ("# mine\n", "a.yaml")])
-def test_the_settings_of_a_released_version_are_not_lost(note, kept_in):
-    Path("runs/a.yaml").write_text(text := "{trainer: {}, model: {rs: {top_n_rollouts: 1}}}\n" + note)
+def test_settings_without_a_checksum_are_never_replaced():
+    Path("runs/a.yaml").write_text(text := "{trainer: {}, model: {rs: {top_n_rollouts: 1}}}\n")
     with RunFolder(RUN, None) as folder:
         folder.begin("a: 1\n", {}, step=1)
         folder.weights_saved(2)
-    assert Path("runs", kept_in).read_text() == text and saved_settings(RUN).read_text().endswith("a: 1\n")
-
-
-def test_the_output_of_a_released_version_is_replaced():
-    Path("out.nemo").write_text("one")
-    (RUN / "run_0").mkdir()
-    (RUN / "run_0/output.json").write_text(json.dumps({os.path.abspath("out.nemo"): os.stat("out.nemo").st_mtime_ns}))
-    assert export("two") == Path("out.nemo") and Path("out.nemo").read_text() == "two"
+    assert Path("runs/a.yaml").read_text() == text and saved_settings(RUN).read_text().endswith("a: 1\n")
 
 
 def test_a_new_run_in_the_folder_does_not_own_the_earlier_output():
@@ -125,18 +116,17 @@ def test_a_logger_that_blames_the_value_for_a_full_disk_ends_no_run(log_lines):
     assert log_lines == ["Logger.log_metrics: [Errno 28] No space left on device"]
 
 
-@pytest.mark.parametrize(("with_prompt", "place"), [(False, "out"), (True, "out-2")])
-def test_an_edited_modelfile_protects_only_an_export_with_the_prompt(tmp_path, with_prompt, place):
-    outputs, form = Outputs(tmp_path / "record.json"), WITH_PROMPT * with_prompt
+def test_an_edited_modelfile_is_kept_while_its_export_is_replaced(tmp_path):
+    outputs = Outputs(tmp_path / "record.json")
 
     def export(weights):
         with outputs.staging(tmp_path / "out") as staged:
             staged.mkdir()
             for name in ("model.safetensors", "Modelfile"):
                 (staged / name).write_text(weights)
-            return outputs.publish(staged, tmp_path / "out", weights + form)
+            return outputs.publish(staged, tmp_path / "out", weights)
 
     (export("old") / "Modelfile").write_text("Edited")
-    assert outputs.holds(tmp_path / "out", "old" + form) == (not with_prompt)
-    assert export("new") == tmp_path / place and (tmp_path / place / "model.safetensors").read_text() == "new"
+    assert outputs.holds(tmp_path / "out", "old")
+    assert export("new") == tmp_path / "out" and (tmp_path / "out/model.safetensors").read_text() == "new"
     assert (tmp_path / "out/Modelfile").read_text() == "Edited"

@@ -6,9 +6,9 @@ from omegaconf import OmegaConf
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.data.nlp.builders import build_dataloader, collate_with_pad_to_max_batch
 from nemo_aligner.distributed.timers import Timer
+from nemo_aligner.errors import RewardError
 from nemo_aligner.models.alignable_interface import AlignableGenerativeInterface
 from nemo_aligner.monitoring.health import ALL_EQUAL
-from nemo_aligner.rewards.functions.scorer import RewardError
 
 EOS = 9  # neither 0 nor 1, so that a mask padded with it, or with the default padding, is noticed
 
@@ -46,7 +46,7 @@ def _noted(name):
 
 
 class FakeModel(AlignableGenerativeInterface):
-    """A model class as version 0.1.0 asked for it, which must go on working.
+    """A model class with only the methods that the interface requires.
 
     Answers the n-th request for a prompt with the n-th entry of `answers[prompt_index]`, cycling through them.
 

@@ -1,19 +1,9 @@
 """Has a grader judge responses as a run does: in a process of its own."""
 
 import functools
-import json
-from pathlib import Path
 
-from nemo_aligner.rewards.functions.scorer import score, start_reward_function
-
-_KNOWN_ERRORS = Path(__file__).parents[1] / "rewards/graders/known_errors.jsonl"
-_ROWS = map(json.loads, _KNOWN_ERRORS.read_bytes().splitlines())
-_ERRORS = {(row["question"], row["answer"], row["response"], row.get("grader")) for row in _ROWS}
-
-
-def is_known_error(question: str, record: dict, response: str, grader: str | None = None) -> bool:
-    """Whether the rule for unmarked answers is known to contradict the label. Tests also fail if it no longer does."""
-    return any((question, str(record.get("answer")), response, each) in _ERRORS for each in (None, grader))
+from nemo_aligner.rewards.functions.process import start_reward_function
+from nemo_aligner.rewards.functions.scoring import score
 
 
 @functools.cache

@@ -5,8 +5,6 @@ If a test has both markers, `exhaustive` counts. These functions mark some cases
 
 import pytest
 
-NEWEST_RELEASE = "cfcd41ef"  # its folder in tests/released
-
 
 def slow(cases):
     """All these cases; one with several arguments is a tuple."""

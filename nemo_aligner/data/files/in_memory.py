@@ -26,10 +26,6 @@ ModelInputs = Callable[[Any], object]
 _OF_JSON = (str, int, float, bool, type(None))
 
 
-class RejectedObjectError(TypeError):
-    """A row has an object that cannot be converted. Unlike a TypeError of the user's iterator, it may be caught."""
-
-
 def listed(values: Iterable, what: str, model_inputs: ModelInputs = lambda row: row) -> list:
     """Return the values as a file would have them. The rows of a table, and objects with fields, become dicts.
 
@@ -92,7 +88,7 @@ def _unknown_table(table: Any, what: str) -> TypeError:
 
 
 def _rejected(value: Any, place: Place) -> NoReturn:
-    raise RejectedObjectError(_problem(value, place))
+    raise TypeError(_problem(value, place))
 
 
 def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
@@ -168,7 +164,7 @@ def _column_of(place: Place) -> str:
 def _row(row: Any, place: Place, fallback: Fallback) -> Any:
     """Return a row as a dict if it has named columns, and otherwise as a single value."""
     if type(row) is not dict and _rows_of_table(row) is not None:
-        raise RejectedObjectError(f"{_as_code(place)} is a table, not a row; join the tables into one")
+        raise TypeError(f"{_as_code(place)} is a table, not a row; join the tables into one")
     if hasattr(row, "_asdict"):  # a named tuple
         row = row._asdict()
     has_keys = hasattr(type(row), "keys") and hasattr(type(row), "__getitem__")  # such as a Series or a database's row

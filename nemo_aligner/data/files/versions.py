@@ -1,6 +1,5 @@
 """Notices when a file is no longer the one that was opened."""
 
-import io
 import os
 import zlib
 from typing import BinaryIO
@@ -38,11 +37,6 @@ class FileVersion:
                     "leave its files as they are"
                 )
         self.status = now
-
-
-def fingerprint_of(content: bytes) -> list[int]:
-    """Return the `FileVersion.fingerprint` of a file with this content."""
-    return [len(content), _checksum(io.BytesIO(content))]
 
 
 def status(file: str | int) -> tuple[int, int, int]:

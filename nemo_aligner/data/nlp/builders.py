@@ -12,10 +12,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from nemo_aligner import device
 from nemo_aligner.data.nlp.data_files import JSON, SPLITS, Part, check_split_names, impl_of, open_parts, split_of
-from nemo_aligner.data.nlp.data_files import check_prompt_files as check_prompt_files  # scripts import it from here
 from nemo_aligner.data.nlp.datasets import BlendedDataset, RLHFDataset
 from nemo_aligner.data.nlp.held_out import KeptPrompts, split_files
-from nemo_aligner.data.nlp.held_out import split_rows as split_rows  # scripts import it from here
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler, SequentialBatchSampler
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later

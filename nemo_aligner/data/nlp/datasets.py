@@ -67,7 +67,6 @@ class RLHFDataset(Dataset):
         self.apply_ftfy = cfg.data.get("apply_ftfy", False)
         if self.apply_ftfy and importlib.util.find_spec("ftfy") is None:
             raise ValueError("model.data.apply_ftfy needs the package ftfy; install it or set the switch to False")
-        self._legacy_reading = bool(cfg.data.get("legacy_reading"))
         # Nothing is sampled for a file of responses, whose own lengths count.
         self.max_prompt_length = seq_length - 1 if isinstance(data, RolloutFile) else _longest_prompt(cfg, seq_length)
         self._response_limit = None if isinstance(data, RolloutFile) else named("model.rs.length_params.max_length")
@@ -169,7 +168,7 @@ class RLHFDataset(Dataset):
 
     def _text(self, record: dict, row: int) -> str:
         try:
-            return with_text(record, self.tokenizer, self._legacy_reading)["text"]
+            return with_text(record, self.tokenizer)["text"]
         except ConfigError as error:
             has_places = hasattr(self.data, "place")  # a script may pass a list
             place = self.data.place(self.documents[row]) if has_places else f"{self.name}, prompt {row}"

@@ -153,7 +153,7 @@ def _question_key(record: dict, system_prompt: str | None) -> str:
     """Return a key that is equal for prompts with the same system and user messages, and the same task index."""
     messages = _bare(record, system_prompt).get("messages", ())
     texts = [_decoded(message["content"]) for message in messages if message["role"] in ("system", "user")]
-    return _ENCODER.encode([texts or record.get("text"), record.get(TASK_INDEX)])
+    return _ENCODER.encode([texts or [record.get("text")], record.get(TASK_INDEX)])
 
 
 def _decoded(content: str) -> str:
@@ -185,12 +185,8 @@ class KeptPrompts:
 
         If the files have changed since the run began, what was held out then stays so, and all else is trained on.
         """
-        is_of_earlier_version = (
-            self._is_resumed and not self._has_begun and DataSettings.view(data).splits_string is not None
-        )
-        if is_of_earlier_version and len(files) == 1:
-            splits = [_split_of_earlier(data.splits_string, len(files[0]), self._num_trained)]
-        elif is_of_earlier_version and self._num_trained != sum(len(split[0]) for split in splits):
+        lacks_record = self._is_resumed and not self._has_begun and DataSettings.view(data).splits_string is not None
+        if lacks_record and self._num_trained != sum(len(split[0]) for split in splits):
             log.warning(
                 f"{', '.join(file.path for file in files)}: changed since the run began. The release that started it "
                 "did not record the validation set, which may now be trained on; restore the files, or start a new run"
@@ -294,7 +290,6 @@ class KeptPrompts:
         form = RecordForm(
             system_prompt=of_run.system_prompt,
             replaced_system_prompt=before,
-            legacy_reading=of_run.legacy_reading,
             keeps_originals=True,
             chat_template_kwargs=of_run.chat_template_kwargs,
             response_format=of_run.response_format,
@@ -309,17 +304,6 @@ def _as_in_file(file: Sequence[dict]) -> Sequence[dict]:
 def _name(split: str, number: int) -> str:
     """Of the file with what is held out of the data's file of that number."""
     return f"{split}{f'_{number}' if number else ''}.jsonl"
-
-
-def _split_of_earlier(splits_string: str, num_rows: int, num_trained: int | None) -> Split:
-    """That of a run which an earlier version began with `num_trained` prompts; lines added since are trained on."""
-    share = len(split_rows(splits_string, 10**6)[0]) / 10**6
-    guess = round((num_trained or 0) / share) if share else num_rows
-    for before in (num_rows, *range(max(0, guess - 2), guess + 3)):
-        split = split_rows(splits_string, before)
-        if before <= num_rows and len(split[0]) == num_trained:
-            return np.concatenate([split[0], np.arange(before, num_rows)]), split[1], split[2]
-    return tuple(split_rows(splits_string, num_rows))
 
 
 def _bare(record: dict, system_prompt: str | None) -> dict:

@@ -26,7 +26,7 @@ def inputs_of_sft_prompt(row: Any, form: RecordForm) -> list:
     """Return the inputs of a row's prompt, and its reference answer as SFT learns it."""
     record, reading = read(as_columns(row), form)
     try:
-        target = calls_to_learn(record, reading, form) or answer_to_learn(record, reading, form)
+        target = calls_to_learn(record, reading) or answer_to_learn(record, reading, form)
     except ValueError:  # a classifier learns its label instead; any other job reports the error
         target = {"content": record.get(label_column(record))}
     return [_prompt_of(record), _rendered_parts([target])]

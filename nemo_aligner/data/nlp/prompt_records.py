@@ -56,8 +56,8 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: a system prompt that was added to the chats earlier, and that `system_prompt` replaces.
-        system_column, allow_empty_prompts, assistant_turns, every_turn, accepted_answers, whole_lists, legacy_reading,
-            legacy_targets: see `DataSettings`.
+        system_column, allow_empty_prompts, assistant_turns, every_turn, accepted_answers, whole_lists: see
+            `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: whether records keep the original columns of their rows under `ORIGINAL`. All commands set it.
         target_labels: the label set, if SFT learns its names.
@@ -74,10 +74,8 @@ class RecordForm:
     system_column: bool = True
     allow_empty_prompts: bool = False
     assistant_turns: str = "last"
-    # The repr identifies saved rewards, and so has only the fields of 0.6.0.
-    legacy_reading: bool = field(default=False, repr=False)
+    # The repr identifies saved rewards, so a new field stays out of it.
     keeps_originals: bool = field(default=False, repr=False)
-    legacy_targets: bool = field(default=False, repr=False)
     chat_template_kwargs: str = field(default="", repr=False)
     accepted_answers: bool = field(default=False, repr=False)
     target_labels: LabelSet | None = field(default=None, repr=False)
@@ -88,14 +86,14 @@ class RecordForm:
     answer_marks: AnswerMarks | None = field(default=None, repr=False)
 
     def identity(self) -> dict[str, object]:
-        """What saved responses depend on, by the fields' names, with the values that released versions stored.
+        """Return what saved responses depend on, by the fields' names.
 
-        A field that was added after 0.6.0 is None while it has its default, which equals its absence from a stored job.
+        A field outside the `repr` is None while it has its default, which equals its absence from a stored job.
         Fields that no flag of a job sets are left out.
         """
-        of_0_6 = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
+        in_repr = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
         added = "chat_template_kwargs", "response_format", "labelled_column", "every_turn", "answer_marks"
-        return of_0_6 | {name: getattr(self, name) or None for name in added}
+        return in_repr | {name: getattr(self, name) or None for name in added}
 
     def open(self, path: str) -> RecordFile:
         """Return the rows of a file that are read in this form. Raises ConfigError as `RecordFile` does."""
@@ -104,8 +102,7 @@ class RecordForm:
         if not self.every_turn:
             return file
         # Forms that differ only in other fields share one count of the turns.
-        of_mapping = RecordForm(self.columns, allow_empty_prompts=self.allow_empty_prompts)
-        return TurnFile(file, replace(of_mapping, legacy_reading=self.legacy_reading))
+        return TurnFile(file, RecordForm(self.columns, allow_empty_prompts=self.allow_empty_prompts))
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
@@ -127,9 +124,7 @@ class RecordForm:
             allow_empty_prompts=settings.allow_empty_prompts,
             assistant_turns=settings.assistant_turns,
             every_turn=settings.every_turn,
-            legacy_reading=bool(settings.legacy_reading),
             keeps_originals=True,
-            legacy_targets=bool(settings.legacy_targets),
             chat_template_kwargs=checked_defaults(_plain(settings.chat_template_kwargs)),
             accepted_answers=bool(settings.accepted_answers),
             whole_lists=bool(settings.whole_lists) and not settings.accepted_answers,
@@ -153,8 +148,6 @@ class RecordForm:
                 fields = {key: value for key, value in renamed.items() if key != "item" or key in row["item"]}
             else:
                 fields = _renamed(row, _applicable(row, self.columns) if is_example(row) else self.columns)
-            if self.legacy_reading:
-                return fields
             fields = with_preferred_completion(fields)
             before = {**fields, "tools": without_nulls(parsed(fields.get("tools")))}
             return keeping_originals(before if fields.get("tools") else fields, with_standard_prompt(fields), ["tools"])
@@ -290,7 +283,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
             record = {**record, "messages": [{"role": "user", "content": ""}]}
         is_text = "text" in record and any(key == "text" for key, _ in form.columns)
         reading = (as_it_is if is_text else read_form)(record, form.answer_marks)
-        reading = reading if form.legacy_reading else without_second_template(reading, record, form.answer_marks)
+        reading = without_second_template(reading, record, form.answer_marks)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
     except RecursionError:
         raise ValueError("a chat nested too deeply to be read; flatten it") from None

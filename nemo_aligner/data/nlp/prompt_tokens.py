@@ -35,13 +35,13 @@ def prompt_ids(text: str, tokenizer) -> list[int]:
     return ids if has_begun or not ids else [*begin_ids, *ids]
 
 
-def with_text(record: dict, tokenizer: Any, legacy_reading: bool = False) -> dict:
+def with_text(record: dict, tokenizer: Any) -> dict:
     """A record from `with_prompt`, with all that this model reads under `text`. Raises as `text_of_record` does.
 
     A question loses its `messages` if it is in the model's chat template already, or if it is from the column `prompt`
     and the model has no template.
     """
-    if "messages" in record and not legacy_reading and is_whole_prompt(record, tokenizer):
+    if "messages" in record and is_whole_prompt(record, tokenizer):
         *before, last = record["messages"]
         warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
         warn_of_unused_kwargs(record.get("chat_template_kwargs"))

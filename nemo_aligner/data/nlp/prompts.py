@@ -172,7 +172,7 @@ def _with_answer(record: dict, records: RecordFile, row: int, form: RecordForm) 
         labels = form.target_labels
         if labels and (label := labels.label_for(value_text(prompt.get(labels.column or "answer")) or "")):
             return prompt, {"role": "assistant", "content": label}
-        return prompt, calls_to_learn(prompt, reading, form) or answer_to_learn(prompt, reading, form)
+        return prompt, calls_to_learn(prompt, reading) or answer_to_learn(prompt, reading, form)
     except ValueError as error:
         raise ConfigError(f"{records.place(row)}: {error}") from None
 

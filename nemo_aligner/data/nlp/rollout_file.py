@@ -10,7 +10,7 @@ from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_valid_chat, spelled_out
+from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, spelled_out
 from nemo_aligner.data.nlp.columns import MISSING, has, parsed, value_of
 from nemo_aligner.data.nlp.openai_rows import check_preferred_answer, is_preference_pair
 from nemo_aligner.data.nlp.original_columns import keeping_originals
@@ -138,8 +138,7 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
             rollout[SCHEMA_ERROR] = problem
         if rollout["response_tokens"] and isinstance(fields.get("prompt"), str) and record_of_line(fields) is not None:
             rollout["prompt_checksum"] = checksum_of(fields["prompt"])
-        later = [] if form.legacy_targets else context_of(rollout, has_reward)
-        prompt = json.dumps([*map(record.get, PROMPT_KEYS), later], default=str)
+        prompt = json.dumps([*map(record.get, PROMPT_KEYS), context_of(rollout, has_reward)], default=str)
         by_prompt.setdefault(prompt, {**record, "rollouts": []})["rollouts"].append(rollout)
     if not by_prompt:
         raise ConfigError(
@@ -203,9 +202,8 @@ def read_response(
     fields = {key: value for key, value in fields.items() if value is not None or key not in (*PROMPT_KEYS, "prompt")}
     form = replace(form, allow_empty_prompts=form.allow_empty_prompts or is_sampled)
     fields = fields if is_sampled else keeping_originals(fields, with_standard_columns(fields))
-    is_text = isinstance(fields.get("prompt"), str) and not is_chat(fields["prompt"])
-    is_text = is_text and (form.legacy_reading or not fields["prompt"].strip())  # an empty one is no question
-    if is_text and not {"text", "messages"} & fields.keys():
+    is_empty = isinstance(fields.get("prompt"), str) and not fields["prompt"].strip()  # that is no question
+    if is_empty and not {"text", "messages"} & fields.keys():
         fields["text"] = fields.pop("prompt")
     chat = fields.get(chat_column(fields) or "")
     if response is None and (ends_in_null(chat) or (not is_sampled and _is_only_history(fields, of_response, form))):
@@ -291,7 +289,7 @@ def _without_answer(line: dict) -> dict:
 
 def _unwrapped(value: object, column: str, form: RecordForm, is_target: bool) -> tuple[object, dict]:
     """As `unwrap`, but data becomes its JSON text."""
-    if not is_data(value) or form.legacy_targets:
+    if not is_data(value):
         return unwrap(value)
     if is_target:
         return chosen_target(value, column, form), {}

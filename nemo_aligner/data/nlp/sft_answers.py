@@ -10,7 +10,6 @@ from nemo_aligner.chat.messages import assistant_message, numbered, tools_of, wi
 from nemo_aligner.chat.reasoning import reasoning_of
 from nemo_aligner.data.nlp.chats import as_chat, is_valid_chat, literal
 from nemo_aligner.data.nlp.columns import MISSING, find, parsed
-from nemo_aligner.data.nlp.legacy_answers import cut_target
 from nemo_aligner.data.nlp.original_columns import AS_WRITTEN
 from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, whole_answer
 from nemo_aligner.data.nlp.prompt_records import RecordForm
@@ -24,7 +23,7 @@ from nemo_aligner.log import warn_once
 _USE_ROLLOUTS = "train on it with --rollouts"
 
 
-def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | None:
+def calls_to_learn(record: dict, reading: Reading) -> dict | None:
     """Return a row's SFT target as an assistant message with tool calls; None if the target is not a tool call.
 
     The message is blank if the row has tools and only an empty list of calls, since there is no reply to learn.
@@ -35,8 +34,6 @@ def calls_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict | N
     value, column = whole_answer(record)
     in_column = parsed(find(record, column)) if column else []
     messages = reading.last_messages or (as_chat(in_column) if is_valid_chat(in_column) else [])
-    if form.legacy_targets:
-        return None
     if messages and tools_of(record):
         messages, _ = without_hermes_markup(list(messages), tools_of(record))
     if len(messages) == 1 and messages[0].get("tool_calls") and messages[0].get("weight") != 0:
@@ -77,9 +74,7 @@ def answer_to_learn(record: dict, reading: Reading, form: RecordForm) -> dict:
         value, column = reading.response, ""
     elif value is MISSING or _is_empty_cell(value, record):
         value, column = record.get("answer"), reading.answer_column
-    if form.legacy_targets:
-        text, reasoning = cut_target(value, column), ""
-    elif column in RESPONSES and "{" in dict(form.columns).get(column, ""):  # a template's text is never a chat
+    if column in RESPONSES and "{" in dict(form.columns).get(column, ""):  # a template's text is never a chat
         text, reasoning = record[column], reasoning_in(record)
     else:
         messages = _last_messages(record, column, form) if column else reading.last_messages

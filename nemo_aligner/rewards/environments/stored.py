@@ -54,8 +54,6 @@ def environment_from_plain(plain: Plain, source: Source | None) -> EnvironmentSt
         return None
     if kind == "EnvironmentState":
         return EnvironmentState(**{**fields, "source": source})
-    if kind == "Lost":  # of version 0.3.0
-        return Failure("lost", **fields)
     return Failure(**fields)
 
 

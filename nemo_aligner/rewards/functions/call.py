@@ -21,7 +21,6 @@ from nemo_aligner.rewards.find_function import (
     revision_of,
 )
 from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, watch_for_doubled_tag
-from nemo_aligner.rewards.functions.legacy_tag import with_single_tag
 from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.parameters import (
     PROMPT_KEYS,
@@ -30,14 +29,14 @@ from nemo_aligner.rewards.functions.parameters import (
     read_parameters,
     takes_sample_and_item,
 )
-from nemo_aligner.rewards.functions.reasoning_view import Sees, TagMentions, chosen_view, declared_view
+from nemo_aligner.rewards.functions.reasoning_view import Sees, chosen_view, declared_view, mentions_tag
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.texts import as_sent, with_reasoning
+from nemo_aligner.rewards.functions.single_tag import with_single_tag
+from nemo_aligner.rewards.texts import with_reasoning
 from nemo_aligner.rewards.traits import Traits
 
 _TEXT_IN_VIEW: dict[Sees, Callable[[str], str]] = {
     "answer": lambda response: response,
-    "as_sent": as_sent,
     "full": with_single_tag,
     "full_with_tag": with_single_tag,
     "full_without_tag": functools.partial(with_reasoning, has_tag=False),
@@ -65,12 +64,11 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
     revision = None if is_built_in and source.content is None else revision_of(source, function)
     limits = function.limits if is_grader_class(function) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
-    digest, find_mentions = _digest(source, function), functools.partial(TagMentions.of, source, function, constants)
+    digest, find_mentions = _digest(source, function), functools.partial(mentions_tag, source, function, constants)
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
     declared = declared_view(source, function)
-    sees, mentions = chosen_view(sees, declared), TagMentions() if declared else find_mentions()
-    mentions_in_0_13 = find_mentions(as_in_0_13=True) if source.content and not declared else mentions
+    sees, mentions = chosen_view(sees, declared), not declared and find_mentions()
     if takes_sample_and_item(function) and (grader := _as_openai_grader(source, function, constants)):
         function, constants = grader, {}
     traits = function.traits if is_grader_class(type(function)) else Traits()
@@ -90,8 +88,7 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         passes_messages=completions == "messages",
         sees=sees,
         declared=declared,
-        mentions=mentions,
-        mentions_in_0_13=mentions_in_0_13,
+        mentions_tag=mentions,
         is_environment_reward=function is environment_reward,
         environment_attributes=attributes_used(function) if reads_environments else None,
     )
@@ -264,9 +261,8 @@ class RewardFunction(LoadedFunction):
         keys = dict.fromkeys(key for record in known for key in record if takes.takes_all or key in takes.keys)
         arguments: dict[str, Any] = {key: [record.get(key) for record in known] for key in keys}
         has_column = any(REASONING in record for record in rollouts["records"])
-        if signature.takes_reasoning and (signature.sees == "auto_0.5" or not has_column):
-            pairs = zip(rollouts["records"] or records, rollouts["responses"], strict=True)
-            arguments[REASONING] = [record.get(REASONING) or getattr(text, "reasoning", "") for record, text in pairs]
+        if takes.takes_reasoning and not has_column:
+            arguments[REASONING] = [getattr(text, "reasoning", "") for text in rollouts["responses"]]
         rollouts = {**rollouts, "responses": shown}
         # Copies, as the function may change its lists, and may be called again.
         arguments |= {name: copy.copy(rollouts[column]) for name, column in takes.rollout_columns.items()}

@@ -22,7 +22,6 @@ from nemo_aligner.log import note_once
 from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.legacy_pickles import as_in_0_13
 from nemo_aligner.rewards.texts import Answer, opening_tag_of, response_text
 from nemo_aligner.stored_files import read_record, write_record
 from nemo_aligner.workers.failure import failed
@@ -343,8 +342,8 @@ class TagChoice:
         return self._folder and self._folder / SAVED_FINDINGS.replace("*", key)
 
     def _saved(self) -> Mapping[str, Any]:
-        files = map(self._file, (self._signature.description, as_in_0_13(self._signature.description)))
-        return next((read_record(file) for file in files if file and file.exists()), {})
+        file = self._file(self._signature.description)
+        return read_record(file) if file else {}
 
     def _load(self) -> None:
         saved = self._saved()

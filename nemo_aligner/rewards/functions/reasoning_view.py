@@ -1,7 +1,6 @@
 """Decides whether a reward's `responses` include the reasoning: by the setting `sees`, or the function's `reward_sees`.
 
-Without either, a fallback searches the function's source for reasoning tags. Released programs depend on it,
-so it must not grow.
+Without either, a fallback searches the function's source for reasoning tags.
 """
 
 import ast
@@ -11,16 +10,14 @@ import io
 import re
 import tokenize
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 from nemo_aligner.rewards.find_function import GRADERS, Source, files_of, files_of_pickle, reach_of_pickle
 
 # With "full", `TagChoice` chooses between the next two.
-# "auto_0.5" counts comments too. "as_sent" has the reasoning only where its source had it within the text, as in 0.4.0.
-Sees = Literal["auto", "answer", "full", "full_with_tag", "full_without_tag", "auto_0.5", "as_sent"]
-UNDECIDED = ("auto", "auto_0.5", None)
+Sees = Literal["auto", "answer", "full", "full_with_tag", "full_without_tag"]
+UNDECIDED = ("auto", None)
 # The values of a function's `reward_sees`, and their views. A declaration ends all trials, so "full" includes the tag.
 _DECLARED: dict[str, Sees] = {
     "answer": "answer",
@@ -32,26 +29,12 @@ _DECLARED: dict[str, Sees] = {
 _TAG = re.compile(rb"</?think\b|\bthink\\?>|\bTHINK\\*\]")
 
 
-@dataclass(frozen=True)
-class TagMentions:
-    """Where a function mentions a reasoning tag.
-
-    Attributes:
-        in_code: in its constant arguments or its source, without comments and docstrings.
-        anywhere: including comments and docstrings.
-    """
-
-    in_code: bool = False
-    anywhere: bool = False
-
-    @classmethod
-    def of(cls, source: Source, function: Callable, constants: dict, as_in_0_13: bool = False) -> "TagMentions":
-        """Search a function for the tags. With `as_in_0_13`, search a pickled one where that release did."""
-        is_built_in = inspect.isclass(function) and function.__module__.startswith(GRADERS)
-        texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function, as_in_0_13))]
-        found = [text for text in texts if _has_tag(text.read_bytes() if isinstance(text, Path) else text)]
-        in_code = any(isinstance(text, bytes) or _has_tag(_without_comments(text)) for text in found)
-        return cls(in_code, bool(found))
+def mentions_tag(source: Source, function: Callable, constants: dict) -> bool:
+    """Return whether a function's constant arguments or its source, without comments and docstrings, have a tag."""
+    is_built_in = inspect.isclass(function) and function.__module__.startswith(GRADERS)
+    texts = [ascii(constants).encode(), *(() if is_built_in else _texts_of(source, function))]
+    found = [text for text in texts if _has_tag(text.read_bytes() if isinstance(text, Path) else text)]
+    return any(isinstance(text, bytes) or _has_tag(_without_comments(text)) for text in found)
 
 
 def declared_view(source: Source, function: object) -> Sees | None:
@@ -80,21 +63,13 @@ def chosen_view(setting: Sees, declared: Sees | None) -> Sees:
     return declared if declared and is_open else setting
 
 
-def identity_suffix(view: str) -> str:
-    """Return the suffix " sees=<view>" for the text that identifies a reward function's saved rewards.
-
-    `view` is the part of a response that the function gets. Callers add the suffix if that differs from version 0.5.0.
-    """
-    return f" sees={view}"
-
-
 def _has_tag(text: bytes) -> bool:
     """Return whether the source mentions a reasoning tag."""
     # Searching for the word is much faster than the pattern, and rules out most files of a large package.
     return b"think" in text.lower() and _TAG.search(text) is not None
 
 
-def _texts_of(source: Source, function: Callable, as_in_0_13: bool) -> Iterator[bytes | Path]:
+def _texts_of(source: Source, function: Callable) -> Iterator[bytes | Path]:
     """Yield the source files to search for `<think>` tags: a reward function's, and those of functions it imports.
 
     The strings of a pickled function, and the `repr` of a partial function, are yielded as bytes.
@@ -102,17 +77,17 @@ def _texts_of(source: Source, function: Callable, as_in_0_13: bool) -> Iterator[
     inner = inspect.unwrap(function)
     if isinstance(inner, functools.partial):
         yield repr(inner).encode()
-        yield from _texts_of(source, inner.func, as_in_0_13)
+        yield from _texts_of(source, inner.func)
         return
     variables = getattr(inner, "__globals__", {})
     imported = [x for x in variables.values() if inspect.isfunction(x) and not x.__module__.startswith("nemo_aligner.")]
     files = {*files_of(source, inner if inspect.isroutine(inner) or inspect.isclass(inner) else type(inner))}
     if source.content is not None:  # it has the calling program's own code, whose file may have much else
-        yield source.content if as_in_0_13 else "\0".join(reach_of_pickle(source).texts).encode(errors="replace")
+        yield "\0".join(reach_of_pickle(source).texts).encode(errors="replace")
         imported = [each for each in imported if each.__module__ != "__main__"]
-        own_file = set() if as_in_0_13 else {Path(variables.get("__file__") or "")}
+        own_file = {Path(variables.get("__file__") or "")}
         files = set() if inner.__module__ == "__main__" else files | own_file
-        files.update(() if as_in_0_13 else files_of_pickle(source))
+        files.update(files_of_pickle(source))
     yield from filter(Path.is_file, files | {Path(each.__code__.co_filename) for each in imported})
 
 

@@ -13,20 +13,17 @@ import torch
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.device import current_device
 from nemo_aligner.distributed.agreement import is_replica_source
-from nemo_aligner.errors import RewardError
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import RewardFunction, load_function
 from nemo_aligner.rewards.functions.instances import FunctionWorkers
-from nemo_aligner.rewards.functions.process import FunctionProcess, plain_dict, start_reward_function
-from nemo_aligner.rewards.functions.scoring import score, scores_of
+from nemo_aligner.rewards.functions.process import FunctionProcess, plain_dict
+from nemo_aligner.rewards.functions.scoring import scores_of
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.scorer import Scorer, ScoresFuture
 from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Rollout, RolloutBatch
-
-__all__ = ["PythonRewardModel", "RewardError", "load_reward_function", "score", "start_reward_function"]
 
 
 def load_reward_function(target: str, kwargs: Mapping | None = None, key: str = "model.rs.reward") -> RewardFunction:
@@ -97,8 +94,6 @@ class PythonRewardModel(Scorer):
         self.description = getattr(signature, "description", None)
         self.record_keys = getattr(signature, "record_keys", frozenset())
         self.detail_names = signature.traits.detail_names if isinstance(signature, Signature) else ()
-        reads_text = isinstance(signature, Signature) and not signature.is_environment_reward
-        self.sees_reasoning = not (reads_text and signature.view == "answer")
         self._detokenizer = Detokenizer(tokenizer, end_strings)
 
     def infer_rm(self, rollout_batch: Mapping) -> ScoresFuture:

@@ -1,14 +1,14 @@
 """Records what is decided about a reward function when it is loaded: its identity, its arguments and what it sees."""
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import Revision, Source
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
-from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees, TagMentions, identity_suffix
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees
 from nemo_aligner.rewards.traits import Traits
 
 
@@ -23,8 +23,7 @@ class Signature:
         passes_messages: `completions` and the `prompts` of chats are plain lists of messages, as in TRL.
         sees: the value of --reward-sees, or else the declared view.
         declared: the view that the function's `reward_sees` declares, if it has that attribute.
-        mentions: where its source mentions a reasoning tag, which decides `view` if `sees` is automatic.
-        mentions_in_0_13: the same, as that release found them in a pickle. Saved rewards imply their view by these.
+        mentions_tag: whether its source mentions a reasoning tag, which decides `view` if `sees` is automatic.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
         environment_attributes: the attributes and methods that it may use on the episodes' environments, which must
             then stay alive until it has returned; None if it does not read them.
@@ -41,8 +40,7 @@ class Signature:
     passes_messages: bool
     sees: Sees
     declared: Sees | None = None
-    mentions: TagMentions
-    mentions_in_0_13: TagMentions
+    mentions_tag: bool
     is_environment_reward: bool
     environment_attributes: frozenset[str] | None
     optional_keys: set[str] = field(default_factory=set)
@@ -51,8 +49,8 @@ class Signature:
     @property
     def description(self) -> str:
         """The text that identifies saved rewards: the reward function, its constants, its code and what it sees."""
-        implied = replace(self, mentions=self.mentions_in_0_13)._view("auto_0.5", REASONING in self.noted_keys)
-        suffix = "" if self.view == implied else identity_suffix(self.view)
+        implied = self._view("auto", REASONING in self.noted_keys)
+        suffix = "" if self.view == implied else f" sees={self.view}"
         return f"{self.identity} {self.code_digest}{' messages' if self.passes_messages else ''}{suffix}"
 
     @property
@@ -96,32 +94,13 @@ class Signature:
         if sees not in UNDECIDED:
             return sees
         is_apart = self.passes_messages and "completions" in self.parameters.rollout_columns
-        is_apart |= self.takes_reasoning and not has_reasoning_column
-        reads_tags = self.mentions.in_code if sees == "auto" else self.mentions.anywhere
-        return "full" if reads_tags and not is_apart else "answer"
-
-    @property
-    def decided_sees(self) -> Sees:
-        """The value of --reward-sees that a run or job saves: the part of each response that the reward function gets.
-
-        An automatic value is resolved, such as to "answer" or "full". Only "auto_0.5", the rule of version 0.5, is kept
-        for a function that takes `reasoning`, because that rule also decides what the argument receives.
-        """
-        return "auto_0.5" if self.sees == "auto_0.5" and self.takes_reasoning else self.view
-
-    @property
-    def takes_reasoning(self) -> bool:
-        """Whether the reward function has a parameter `reasoning` that receives the response's reasoning.
-
-        The parameter must have no default or the default None. Under the rule of version 0.5 ("auto_0.5"), any default
-        will do.
-        """
-        return self.parameters.takes_reasoning or (self.sees == "auto_0.5" and REASONING in self.parameters.keys)
+        is_apart |= self.parameters.takes_reasoning and not has_reasoning_column
+        return "full" if self.mentions_tag and not is_apart else "answer"
 
     @property
     def reasoning_arguments(self) -> list[str]:
         """The arguments other than `responses` through which the reward function gets a response's reasoning."""
-        apart = [REASONING] if self.takes_reasoning and REASONING not in self.noted_keys else []
+        apart = [REASONING] if self.parameters.takes_reasoning and REASONING not in self.noted_keys else []
         return [*sorted(self.parameters.named & {"raw_responses", "response_tokens"}), *apart]
 
     @property

@@ -19,7 +19,7 @@ from nemo_aligner.log import log
 from nemo_aligner.rewards.reward_models.inputs import InputOptions, ModelInputs
 from nemo_aligner.servers import endpoint
 from nemo_aligner.servers.constants import ServerSignal
-from nemo_aligner.servers.endpoint import MAX_BATCH, ServerFailure  # noqa: F401
+from nemo_aligner.servers.endpoint import ServerFailure
 from nemo_aligner.servers.requests import (
     NOTES,
     TEXTS,

@@ -10,7 +10,7 @@ import pytest
 
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.rewards.extraction.answers import stated_answers
-from nemo_aligner.rewards.functions.scorer import start_reward_function
+from nemo_aligner.rewards.functions.process import start_reward_function
 from tests.support.graded import graded
 
 

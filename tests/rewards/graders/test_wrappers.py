@@ -1,8 +1,8 @@
 """A verdict does not depend on the tags or brackets that a prompt asks for, and a warning covers unknown ones."""
 
 import pytest
-from nemo_aligner.rewards.python_reward import load_reward_function
 
+from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.rewards.functions.scoring import score
 from nemo_aligner.rewards.graders.majority import MajorityVote
 from nemo_aligner.rewards.graders.maths import MathAnswer

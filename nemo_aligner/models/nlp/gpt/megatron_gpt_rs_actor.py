@@ -70,6 +70,7 @@ from nemo_aligner.overrides import is_overridden, overridable
 from nemo_aligner.package_info import __version__
 from nemo_aligner.precision import is_bf16
 from nemo_aligner.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.stored_files import FORMAT_KEY, SETTINGS_FORMAT
 
 
 class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenerativeInterface):
@@ -635,7 +636,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Add the trainer's counters and extra state, and the settings that determine the run's results."""
         super().on_save_checkpoint(checkpoint)
         checkpoint.update(rs_trainer=self.rs_trainer_state, rs_extra_state=self.rs_extra_state)
-        checkpoint.update(rs_settings=self.rs_settings, rs_version=__version__)
+        settings = self.rs_settings and {FORMAT_KEY: SETTINGS_FORMAT, **self.rs_settings}
+        checkpoint.update(rs_settings=settings, rs_version=__version__)
 
     @property
     def has_time_limit_per_run(self) -> bool:

@@ -1,0 +1,72 @@
+"""The stored forms that no sample has."""
+
+import pickle
+from pathlib import Path
+
+import pytest
+
+from nemo_aligner import migration
+from nemo_aligner.api.inputs import Inputs
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.rewards.find_function import Source, digest_of_files
+
+SEES, COLUMN, WEIGHT = "model.rs.reward.sees", "model.data.system_column", "model.rs.environment.reward_weight"
+OF_0_14 = {"model.data.legacy_reading": False, "model.data.legacy_targets": False}
+OF_0_3 = {"trainer.precision": 32, "model.rs.environment.target": "a.py:B", "model.rs.environment.num_at_once": 8}
+
+
+@pytest.mark.parametrize(
+    ("stored", "key", "expected"),
+    [
+        ({"model.seed": 1}, COLUMN, False),
+        (OF_0_14, COLUMN, None),
+        (OF_0_3, WEIGHT, 0),
+        (OF_0_3, "model.rs.rounding", "nearest"),
+        (OF_0_14 | {"model.rs.rounding": "stochastic"}, "model.rs.rounding", "stochastic"),
+        (OF_0_14, "model.data.legacy_reading", None),
+        (OF_0_14 | {SEES: "auto_0.5"}, SEES, None),
+        (OF_0_14 | {SEES: "full"}, SEES, "full"),
+    ],
+)
+def test_the_settings_of_a_checkpoint(stored, key, expected):
+    assert migration.upgraded_settings(stored, Path("checkpoint")).get(key) == expected
+
+
+def test_nothing_is_guessed_for_numbered_settings():
+    assert migration.upgraded_settings({"format": 2, "model.seed": 1}, Path("checkpoint")) == {"model.seed": 1}
+    with pytest.raises(ConfigError, match="checkpoint has format 3"):
+        migration.upgraded_settings({"format": 3}, Path("checkpoint"))
+
+
+def test_a_config_file_loses_retired_settings_and_says_so_if_one_was_on(monkeypatch):
+    monkeypatch.setattr(migration, "warn_once", (warnings := []).append)
+    content = {
+        "format": 1,
+        "trainer": {"rs": {"legacy_exit_codes": True}},
+        "model": {"data": {"legacy_reading": None}, "rs": {"rewards": {"a": {"sees": "auto_0.5", "weight": 2}}}},
+    }
+    migration.upgrade_config(content, Path("a.yaml"))
+    assert content == {"trainer": {"rs": {}}, "model": {"data": {}, "rs": {"rewards": {"a": {"weight": 2}}}}}
+    assert [each.split()[1] for each in warnings] == [
+        "trainer.rs.legacy_exit_codes=True",
+        "model.rs.rewards.a.sees=auto_0.5",
+    ]
+
+
+def test_a_repeated_call_keeps_a_pickle_of_0_14_and_its_digest(tmp_path):
+    def written(function):
+        inputs = Inputs(tmp_path / "run", "run")
+        target = inputs.as_names({"reward": function})["reward"]
+        inputs.keep()
+        inputs.close()
+        source = Source("reward", target)
+        return Path(target.rpartition(":")[0]), digest_of_files(source, pickle.loads(source.content))
+
+    def reward(responses):
+        return [1] * len(responses)
+
+    path, _ = written(reward)
+    path.write_bytes(stored := path.read_bytes() + b"\n0.13.0 " + b"a" * 64)
+    assert written(reward)[1].startswith("a" * 64 + "+") and path.read_bytes() == stored
+    reward.__defaults__ = ([],)
+    assert "+" not in written(reward)[1]
