@@ -5,11 +5,12 @@ nothing. Format 1 is that of 0.7.0 to 0.14.0, and older data has no number; see 
 """
 
 import contextlib
+import hashlib
 import json
 import re
 import zipfile
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -155,9 +156,24 @@ def converted_model(model: str | Path, folder: Path) -> Path | None:
 # Functions that a Python program has given
 
 
-def without_ending(pickled: bytes) -> bytes:
-    """Return a stored pickle of a function as this release would write it."""
-    return _ENDING_OF_PICKLE.sub(b"", pickled)
+def ending_of_pickle(code: object, job: Path, pickles: Iterable[Path]) -> bytes:
+    """Return what 0.14.0 appended to the pickle of `code`, if that release began the job; otherwise nothing.
+
+    The job's saved responses and rewards are recognized by the digest of the whole pickle.
+
+    Args:
+        job: a run's folder, or the output of another command.
+        pickles: those that earlier calls have left. Only a run keeps them.
+    """
+    records = [*job.glob("partial/*/job.json"), job.parent / f"{job.name}.partial/job.json"]
+    records.append(job.parent / f".scoring-{job.name}/rules.json")
+    has_format_1 = any(read_numbered_record(record, SETTINGS_FORMAT)[0] == 1 for record in records)
+    if has_format_1 or any(_ENDING_OF_PICKLE.search(path.read_bytes()) for path in pickles):
+        import cloudpickle
+
+        with contextlib.suppress(Exception):  # an object's own pickling can raise anything
+            return b"\n0.13.0 " + hashlib.sha256(cloudpickle.dumps(code)).hexdigest().encode()
+    return b""
 
 
 def digest_of_pickle(pickled: bytes, digest: str) -> str:

@@ -114,6 +114,7 @@ class Inputs:
             keyword, code = given[index]
             name = _name_of(code) if _name_of(code).isidentifier() else keyword
             number = 1 + sum(path.name.startswith(keyword) for path in self._written)
+            content += migration.ending_of_pickle(code, self._job, self._folder.glob(f"*{PICKLE}"))
             path = self._write(f"{keyword}_{number}_{name}{PICKLE}", content)
             names[index] = f"{path}:{name}"
         return names
@@ -138,8 +139,7 @@ class Inputs:
         if not self._written:
             self._lock = lock_folder(self._folder, self._keyword)
         self._written.append(path := self._folder / name)
-        earlier = path.read_bytes() if path.is_file() else None
-        if earlier is not None and migration.without_ending(earlier) == content:
+        if (earlier := path.read_bytes() if path.is_file() else None) == content:
             return path
         (partial := path.with_name(f".partial-{name}")).unlink(missing_ok=True)
         partial.touch(0o600 if path.suffix == PICKLE else 0o666)  # a function may have captured an API key

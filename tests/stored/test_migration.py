@@ -1,8 +1,10 @@
 """The stored forms that no sample has."""
 
-import pickle
+import contextlib
+import hashlib
 from pathlib import Path
 
+import cloudpickle
 import pytest
 
 from nemo_aligner import migration
@@ -53,20 +55,19 @@ def test_a_config_file_loses_retired_settings_and_says_so_if_one_was_on(monkeypa
     ]
 
 
-def test_a_repeated_call_keeps_a_pickle_of_0_14_and_its_digest(tmp_path):
-    def written(function):
-        inputs = Inputs(tmp_path / "run", "run")
-        target = inputs.as_names({"reward": function})["reward"]
-        inputs.keep()
-        inputs.close()
-        source = Source("reward", target)
-        return Path(target.rpartition(":")[0]), digest_of_files(source, pickle.loads(source.content))
-
+@pytest.mark.parametrize(
+    "sign", ["out.partial/job.json", "out/partial/a/job.json", ".scoring-out/rules.json", "out_from_python/a.pickle"]
+)
+def test_work_of_0_14_gets_the_pickle_and_the_digest_of_that_release(tmp_path, sign):
     def reward(responses):
         return [1] * len(responses)
 
-    path, _ = written(reward)
-    path.write_bytes(stored := path.read_bytes() + b"\n0.13.0 " + b"a" * 64)
-    assert written(reward)[1].startswith("a" * 64 + "+") and path.read_bytes() == stored
-    reward.__defaults__ = ([],)
-    assert "+" not in written(reward)[1]
+    def written():
+        with contextlib.closing(Inputs(tmp_path / "out", "output")) as inputs:
+            return Source("reward", inputs.as_names({"reward": reward})["reward"])
+
+    new, plain = written().content, hashlib.sha256(cloudpickle.dumps(reward)).hexdigest()
+    (tmp_path / sign).parent.mkdir(parents=True)
+    (tmp_path / sign).write_text('{"format": 1}' if sign.endswith("json") else f"\n0.13.0 {'a' * 64}")
+    assert (source := written()).content == new + f"\n0.13.0 {plain}".encode()
+    assert digest_of_files(source, reward).startswith(f"{plain}+")
