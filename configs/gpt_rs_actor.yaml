@@ -36,6 +36,9 @@ trainer: # hardware and the training loop
     best_can_resume: true # the best checkpoint includes the optimizer state; False: only weights, a third of the size
     check_disk: true # refuse a run whose final model does not fit on the disk, and skip checkpoints that need its space
     disk_wait_minutes: 30.0 # how long a run waits for disk space at its end, if its weights are only in memory
+    # fail if this many steps from the start, or all steps, have trained on nothing; null: never, but megatron-rs train
+    # sets 5
+    max_idle_steps: null
     # how long a rank waits for the others in a collective before it fails; it must exceed the longest wait for a
     # reward, a checkpoint or a slower replica
     collective_timeout_minutes: 30.0
@@ -115,6 +118,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     held_out: null # size of the validation set, sampled at random, if data_prefix is a list of files
     # alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"
     splits_string: null
+    # if data_prefix names each split's files: do not train on the prompts of the validation files
+    skip_validation_prompts: false
     # with data_impl=rollouts, what the validation files hold; jsonl: prompts to sample and score; rollouts: responses,
     # whose loss is measured
     validation_impl: null
@@ -283,6 +288,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       # without a threshold: skip prompts whose responses all tie below the step's highest reward. If 6 prompts have low
       # partial credit and 4 do better, the lowest 2 are skipped too
       skip_unsolved: false
+      skip_failed: false # without a threshold: if all rewards of a step are 0 or 1, train on no response with 0
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false
       # raft: train on the best or the correct responses; maxrl: also penalize wrong responses, which needs

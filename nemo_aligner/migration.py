@@ -22,10 +22,12 @@ _READING, _TARGETS = "model.data.legacy_reading", "model.data.legacy_targets"
 _RETIRED_KEYS = (_READING, _TARGETS, "trainer.rs.legacy_exit_codes")
 _RETIRED_RULES = ("auto_0.5", "as_sent")  # values of a reward's `sees` and an environment's `add_reward`
 _ENVIRONMENT = "model.rs.environment"
-# What runs did before these settings existed, the last of which came with 0.13.0.
+# What runs did before these settings existed.
 _BEFORE_THEIR_KEYS = {
     "model.rs.retry.rounds": 0,
     "model.rs.selection.skip_unsolved": False,
+    "model.rs.selection.skip_failed": False,
+    "model.data.skip_validation_prompts": False,
     "model.rs.rounding": "nearest",
     "model.rs.sft_batch_size": None,
 }

@@ -12,18 +12,22 @@ from typing import Any, BinaryIO
 
 from nemo_aligner.errors import ConfigError
 
+PRIVATE = 0o600  # the mode of a file that can hold an API key
 FORMAT_KEY = "format"
 SETTINGS_FORMAT = 2  # of the settings in a checkpoint, a run's YAML file, and a job's job.json and rules.json
 
 
 @contextlib.contextmanager
-def replacing(path: Path) -> Iterator[BinaryIO]:
+def replacing(path: Path, is_private: bool = False) -> Iterator[BinaryIO]:
     """Yield a binary file whose content atomically replaces `path` on exit.
 
-    After a kill or an error, `path` has either all of the new content or its earlier content.
+    After a kill or an error, `path` has either all of the new content or its earlier content. With
+    `is_private`, only the owner can read it.
     """
     partial = path.with_name(f".partial-{path.name}")
     try:
+        partial.unlink(missing_ok=True)
+        partial.touch(PRIVATE if is_private else 0o666)
         with open(partial, "wb") as file:
             yield file
             file.flush()
@@ -33,15 +37,15 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
         partial.unlink(missing_ok=True)
 
 
-def write_atomically(path: Path, text: str) -> None:
+def write_atomically(path: Path, text: str, is_private: bool = False) -> None:
     """Write `text` to `path` as UTF-8, so that a kill or an error never leaves a partly written file."""
-    with replacing(path) as file:
+    with replacing(path, is_private) as file:
         file.write(text.encode())
 
 
-def write_record(path: Path, content: Mapping[str, Any], number: int = 1) -> None:
+def write_record(path: Path, content: Mapping[str, Any], number: int = 1, is_private: bool = False) -> None:
     """Write `content` atomically as a JSON object, with the format number `number`."""
-    write_atomically(path, json.dumps({FORMAT_KEY: number, **content}, indent=1))
+    write_atomically(path, json.dumps({FORMAT_KEY: number, **content}, indent=1), is_private)
 
 
 def read_record(path: Path) -> dict[str, Any]:

@@ -66,7 +66,7 @@ from nemo_aligner.sampling.budget import Budget
 from nemo_aligner.sampling.first_estimate import FirstEstimate
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.retry import Retry, exploring_params
-from nemo_aligner.sampling.selection import Acceptance, Selection, groups_of
+from nemo_aligner.sampling.selection import Acceptance, Selection, are_binary, groups_of
 from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.sampling.step_rewards import StepRewards
 from nemo_aligner.tensors import round_up
@@ -189,6 +189,7 @@ class RSTrainer(Position):
         Raises:
             PromptError, RewardError: if prompts could not be read or scored.
             StopRequested: after SIGTERM or Ctrl-C, which take effect during sampling and scoring, or after a step.
+            CommandFailed: if `trainer.rs.max_idle_steps` steps have found nothing to train on.
             OutOfMemory: if smaller batches do not help. Only an `OutOfMemoryOnAllRanks` allows saving the model.
         """
         prompts = PromptStream(self.train_dataloader)
@@ -205,6 +206,7 @@ class RSTrainer(Position):
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
                 self.monitor.show_step(self.step, self.max_steps, loss)
+                start.check_has_trained(self.has_updated, self.step - first_step)
                 self.rollout_phase.estimate = None  # the progress line now estimates from whole steps
                 validates, saves, is_train_end = self.what_is_due()
                 if validates:
@@ -319,6 +321,9 @@ class RSTrainer(Position):
         state.skipped -= {each.prompt.index for each in rollouts}
         if self.selection.settings.skip_unsolved and self.acceptance is None and not self.is_supervised:
             state.skipped |= StepRewards.of(groups_of(rollouts)).skipped()
+        if self.selection.settings.skip_failed and self.acceptance is None and not self.is_supervised:
+            is_binary = are_binary(each.reward for each in rollouts if not each.prompt.is_stand_in)
+            state.is_binary = bool(over_ranks("MIN", int(is_binary), parallel_state.get_data_parallel_group()))
         pending = set(phase.pending)  # still being scored; other unscored rollouts are surplus samples
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
         state.unlogged = Unlogged(self._split, self.step, needed)
@@ -331,6 +336,7 @@ class RSTrainer(Position):
         """The K best of each prompt's scored rollouts, or with `model.rs.accept` those of them that are accepted."""
         # a prompt has a single reference answer, so there is nothing to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
+        selection = replace(selection, acceptance=Acceptance(1.0)) if self._step_state.is_binary else selection
         skipped = self._step_state.skipped
         scored = [each for each in rollouts if each.reward is not None and each.prompt.index not in skipped]
         return selection.choose(scored, self.step, self._budget.is_adaptive)
@@ -366,7 +372,8 @@ class RSTrainer(Position):
         kept = _rollouts_in(rollout_batches)
         if self._shortcuts.skips_padding:
             return self._training_rows(kept), {}  # a `RolloutBatch` makes its tensors only when they are read
-        may_skip = self.acceptance is not None or self.selection.settings.skip_unsolved
+        settings = self.selection.settings
+        may_skip = self.acceptance is not None or settings.skip_unsolved or settings.skip_failed
         if may_skip and not self._step_state.is_in_fit:  # within `fit`, `_split_rows` evens them out
             rank, num_ranks = parallel_state.get_data_parallel_rank(), parallel_state.get_data_parallel_world_size()
             kept = gather_rollouts(kept)[rank::num_ranks]

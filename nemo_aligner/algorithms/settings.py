@@ -66,6 +66,11 @@ class LoopSettings(OpenSection):
     disk_wait_minutes: NonNegativeFloat = Field(
         30.0, description="how long a run waits for disk space at its end, if its weights are only in memory"
     )
+    max_idle_steps: PositiveInt | None = Field(
+        None,
+        description="fail if this many steps from the start, or all steps, have trained on nothing; null: never, but "
+        "megatron-rs train sets 5",
+    )
     collective_timeout_minutes: float = Field(
         30.0,
         gt=0,

@@ -11,10 +11,12 @@ from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.recovery import Recovery
 from nemo_aligner.algorithms.validation import Validator
 from nemo_aligner.checkpoint.in_flight import checkpoints_of
+from nemo_aligner.errors import CommandFailed
 from nemo_aligner.flag_names import named, run_folder_setting
 from nemo_aligner.log import note
 from nemo_aligner.monitoring.monitor import Monitor
 from nemo_aligner.report.run_files import VALIDATIONS
+from nemo_aligner.words import counted
 
 
 @dataclass(frozen=True)
@@ -76,6 +78,16 @@ class Start:
                 f"{position.step_in_words()} nothing left to train; raise {named('trainer.rs.max_steps')} or "
                 f"{named('trainer.rs.max_epochs')}, or give another folder ({run_folder_setting()})"
             )
+
+    def check_has_trained(self, has_updated: bool | None, num_steps: int) -> None:
+        """Raise CommandFailed if a run that began with this launch has changed no weight in its `num_steps` steps.
+
+        It may go on until `trainer.rs.max_idle_steps` or its last step, whose checkpoint would make it a finished run.
+        """
+        position, limit = self.position, self.position.loop_settings.max_idle_steps
+        if limit and not has_updated and position.step == num_steps >= min(limit, position.max_steps):
+            cause = self.monitor.selection.cause or "no token was in the loss"
+            raise CommandFailed(f"{counted(num_steps, 'step')} trained on nothing, so there is no model: {cause}")
 
     def max_tokens_left(self, num_per_prompt: int, num_per_validation: int) -> int:
         """Return how many tokens a replica samples in the rest of the run if every response reaches the length limit.

@@ -23,6 +23,7 @@ from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key
 from nemo_aligner.sampling.pt_rollouts import read_pt_rollouts
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
+from nemo_aligner.stored_files import PRIVATE
 
 # What ends a run, on all ranks at the same point.
 ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested, OutOfMemoryOnAllRanks)
@@ -129,6 +130,7 @@ class UnscoredRollouts:
         path.parent.mkdir(parents=True, exist_ok=True)
         partial = path.with_suffix(".partial")
         partial.unlink(missing_ok=True)
+        partial.touch(PRIVATE)  # its settings have the reward's options
         try:
             with contextlib.closing(self._journal(partial)) as journal:
                 journal.add_settings(self.made_with)

@@ -34,6 +34,7 @@ from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
+from nemo_aligner.stored_files import PRIVATE
 
 
 class Inputs:
@@ -142,7 +143,7 @@ class Inputs:
         if (earlier := path.read_bytes() if path.is_file() else None) == content:
             return path
         (partial := path.with_name(f".partial-{name}")).unlink(missing_ok=True)
-        partial.touch(0o600 if path.suffix == PICKLE else 0o666)  # a function may have captured an API key
+        partial.touch(PRIVATE if path.suffix == PICKLE else 0o666)  # a function may have captured an API key
         partial.write_bytes(content)
         if earlier is None:
             self._created.append(path)

@@ -50,7 +50,7 @@ class Conversion:
     """The arguments and flags of `megatron-rs convert`, with all models on this machine."""
 
     source: Path
-    precision: str
+    precision: str | None
     tokenizer: Path | None
     lora: Path | None
     original: Path | None
@@ -71,8 +71,7 @@ def convert(job: Conversion, target: Path) -> None:
     ):
         if value and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
-    precisions = nemo_to_hf.PRECISIONS if is_export else hf_to_nemo.PRECISIONS
-    if precision not in precisions:
+    if precision not in (None, *hf_to_nemo.PRECISIONS):
         raise ConfigError(f"--precision={precision} must be bf16 or float32")
     outputs = Outputs(None)
     if not is_export and _is_conversion_of(source, target):
@@ -87,9 +86,7 @@ def convert(job: Conversion, target: Path) -> None:
             _import(job, staged)
     if is_export and trained is not None:
         mention_sampling(outputs.place_of(target), trained)
-        mention_precision(
-            outputs.place_of(target), trained, precision, chosen_rounding(job.export.rounding), job.original
-        )
+        mention_precision(outputs.place_of(target), trained, chosen_rounding(job.export.rounding), job.original)
     show(f"written    {outputs.place_of(target)}")
     report_displaced(outputs)
 
@@ -111,7 +108,7 @@ def _import(job: Conversion, target: Path) -> None:
         hf_to_nemo.convert(
             source,
             target,
-            job.precision,
+            job.precision or "32",
             tokenizer_path=job.tokenizer,
             base_model=options.base_model,
             end_of_turn=token,
@@ -142,7 +139,7 @@ def _export(job: Conversion, target: Path) -> Any:
         elif original is not None:
             export_into_original(archive, target, original, lora, **options)
         elif are_adapters:
-            export_adapters(archive, target, job.precision, job.export.with_prompt)
+            export_adapters(archive, target, job.precision or "32", job.export.with_prompt)
         else:
             nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, **options)
             nemo_to_hf.mention_omitted(stored_config(archive))

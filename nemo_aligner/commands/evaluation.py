@@ -24,7 +24,7 @@ from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
-from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
+from nemo_aligner.offline.failures import SCORING_FAILED, check_coverage, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
@@ -129,6 +129,9 @@ def evaluate(
                 results.remove_work(sampled)
     retry = f"the same command with --output {folder} retries only these"
     report_failures(worst.outcomes["failed"], worst.num_prompts, "prompts", retry)
+    for tally in tallies:
+        problem = "lack a response or a reward, so the scores cover only the others; correct or remove those rows"
+        check_coverage(tally.num_incomplete, tally.num_prompts, problem)
     for responses in kept.values():
         responses.report_failures()
     report_displaced(owner.outputs)

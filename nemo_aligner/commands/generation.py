@@ -12,17 +12,17 @@ from nemo_aligner.distributed.out_of_memory import OutOfMemory
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.launch.launcher import check_unused_nodes, is_first_process
 from nemo_aligner.launch.meeting import meet_hosts
-from nemo_aligner.log import log
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
-from nemo_aligner.offline.failures import report_failures
+from nemo_aligner.offline.failures import check_coverage, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scored_file import ResponseFile
+from nemo_aligner.offline.selecting import without_failures
 from nemo_aligner.offline.settings import DatasetSettings, OfflineSettings, is_endpoint
 from nemo_aligner.offline.stranded_responses import check_reading
-from nemo_aligner.offline.writing import warn_of_misleading_name
+from nemo_aligner.offline.writing import check_name
 from nemo_aligner.rollout import PART_PREFIX
 from nemo_aligner.storage.claim import report_displaced
 from nemo_aligner.storage.outputs import Outputs
@@ -43,7 +43,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
     if not is_endpoint(model):
         check_unused_nodes(is_training=False)
         meet_hosts(settings.resources.collective_timeout)
-    warn_of_misleading_name(output)
+    check_name(output)
     with JobFolder(folder) as owner:
         check_reading(folder, settings)
         rules = JobRules.read(folder)
@@ -58,7 +58,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
             if is_first_process():
                 tally = job.write(sampler, owner.outputs, rollouts, output if is_dataset else None)
                 job.hosts.warn()
-                _finish(tally, settings, owner, rollouts, output)
+                _finish(tally, job.settings, owner, rollouts, output)
 
 
 def _sample(job: Job, model: str, sampler: Sampler) -> None:
@@ -93,6 +93,8 @@ def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts:
         owner.remove()
     retry = f"the same command retries only these, as long as {owner.folder} is kept"
     report_failures(num_failed, tally.num_prompts, "prompts", retry)
+    problem = f"got no response, as {sibling(output, 'failed')} lists; shorten or remove those rows"
+    check_coverage(num_failed + tally.outcomes["left out"], tally.num_prompts, problem)
     report_displaced(outputs)
 
 
@@ -101,21 +103,22 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
     """Select SFT examples or preference pairs from the scored responses in `path`, and write them to `output`."""
     if not is_first_process():
         return
-    warn_of_misleading_name(output)
+    check_name(output)
     outputs = Outputs(None)
     outputs.claim(output)
     file, name = ResponseFile(path, settings.form), settings.selection.threshold_on
     if name is not None and f"{PART_PREFIX}{name}" not in file.records.columns:
         raise ConfigError(f"--min-reward {name}=...: {path} has no column {PART_PREFIX}{name}; correct the name")
+    selection = without_failures(settings.selection, file.groups())
     with outputs.writing(output) as staged:
-        tally = write_dataset(file.groups(), settings.selection, None, staged)
+        tally = write_dataset(file.groups(), selection, None, staged)
     for line in tally.skipped_in_words():
         say(line)
     if tally.num_unscored == tally.num_responses:
         raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
     say(f"prompts    {tally.outcomes['written']:,} of {tally.num_prompts:,} give an example")
     say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
-    _report_examples(tally, settings.selection, outputs.place_of(output), "sample more responses")
+    _report_examples(tally, selection, outputs.place_of(output), "sample more responses")
     report_displaced(outputs)
 
 
@@ -156,5 +159,3 @@ def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, rem
     threshold = "" if selection.min_reward is None else f" {subject} a reward of {selection.min_reward:g} or more"
     threshold += f" for {selection.threshold_on}" if selection.threshold_on else ""
     say(f"dataset    {output}: {counted(tally.num_examples, kind)}{threshold}")
-    if tally.num_unrewarded and selection.min_reward is None:
-        log.warning(f"{tally.num_unrewarded:,} examples have a reward of 0 or less; --min-reward leaves them out")

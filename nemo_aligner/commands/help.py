@@ -6,7 +6,6 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from nemo_aligner.launch.meeting import leave_meeting
-from nemo_aligner.log import log
 from nemo_aligner.resolver.other_names import pointer
 
 _MAPPINGS = ("--columns", "--extra-body")
@@ -37,7 +36,7 @@ class Group(TyperGroup):
 
 
 class Command(TyperCommand):
-    """A subcommand that suggests our name for an option of TRL or vLLM, and warns if a mapping option is repeated."""
+    """A subcommand that suggests our name for an option of TRL or vLLM, and refuses a repeated mapping option."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         known = {name for parameter in self.params for name in parameter.opts}
@@ -47,7 +46,7 @@ class Command(TyperCommand):
                 raise typer.BadParameter(advice, ctx)
         for name in _MAPPINGS:
             if given.count(name) > 1:
-                log.warning(f"only the last {name} is used; put all entries in one mapping, as in '{{a: b, c: d}}'")
+                raise typer.BadParameter(f"{name} is repeated; put all entries in one, as in '{{a: b, c: d}}'", ctx)
         return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

@@ -384,11 +384,12 @@ def convert(
     source: Annotated[str, typer.Argument(callback=_check_model, help=_MODEL)],
     target: Annotated[Path, typer.Argument(help="Where to write it: NAME.nemo, or a Hugging Face folder")],
     precision: Annotated[
-        str,
+        str | None,
         typer.Option(
-            metavar="bf16|float32", help="Precision of the written weights (default: float32)", show_default=False
+            metavar="bf16|float32",
+            help="Precision of the written weights (default: the original's for a model's folder, otherwise float32)",
         ),
-    ] = "32",
+    ] = None,
     tokenizer: Annotated[
         str | None, typer.Option(metavar="NAME", help=f"For a model without a tokenizer: {_TOKENIZER}")
     ] = None,

@@ -1,6 +1,7 @@
 """`megatron-rs train`, once its first checks have passed: resolves the settings, trains and exports."""
 
 import contextlib
+import math
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
@@ -34,7 +35,7 @@ from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
-from nemo_aligner.precision import is_bf16
+from nemo_aligner.precision import PRECISION, is_bf16
 from nemo_aligner.resolver.learning_rate import rate_in_words
 from nemo_aligner.resolver.model_class import model_class_of
 from nemo_aligner.resolver.resolve import Resolution, resolve
@@ -73,7 +74,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         if folder.output is not None and not folder.export_options.with_prompt:
             warn_of_removal(folder.output)
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
-    if not stored.has_work_left and is_current(folder.archive, wants_best):
+    if not stored.has_work_left and is_current(folder.archive, wants_best or stored.validations().is_last_worse()):
         trained = load_checkpoint_model_config(str(folder.archive))
         if (prompt := prompt_to_add(trained, folder.export_options.with_prompt)) is not None:
             check_prompt(prompt, load_tokenizer(archive))
@@ -81,7 +82,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         folder.weights_saved(stored.step)
         stored.tell_finished(folder.archive, is_exported=folder.output is not None)
         mention_usage(trained, folder.export_options.with_prompt)
-        _export(folder, settings, archive)
+        _hand_over(folder, stored, draft, archive)
         return
     check_can_export(config, folder.output)
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
@@ -91,7 +92,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     torch.multiprocessing.set_start_method("spawn", force=True)
     with ending_command(), exit_on_config_error():
         if run(config, user_code, start):
-            _export(folder, settings, archive)
+            _hand_over(folder, stored, draft, archive)
         elif is_first_process():
             unwritten = "" if folder.output is None else f"; {folder.output} is written when the run has finished"
             show(f"paused     steps remain{unwritten}")
@@ -106,6 +107,7 @@ class _Start(Supervisor):
     stored: StoredRun
     resolution: Resolution
     inputs: dict[str, object]
+    prefers_best = True
 
     @property
     def output(self) -> Path | None:
@@ -158,24 +160,35 @@ def _check_replacement(archive: Path, stored: StoredRun, settings: RunSettings) 
     log.warning(f"{ahead}, so this run {effect}; to build on it, stop now and give it as the model of another --run")
 
 
-def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
-    """Write `--output`, on global rank 0. Raises ConfigError, with its own exit code, if that fails or is taken."""
+def _hand_over(folder: RunFolder, stored: StoredRun, draft: Draft, base: Path) -> None:
+    """Write `--output`, on global rank 0.
+
+    Raises:
+        ConfigError: with its own exit code, if training has made the model worse, or if the export fails or is taken.
+    """
     if not is_first_process():
         return
+    if harm := stored.validations(math.inf).harm_in_words():
+        raise CommandFailed(
+            f"training made the model worse: {harm}. Nothing is exported, and {folder.archive} has the model; check "
+            "the data and the reward, or lower the learning rate, in another --run"
+        )
+    settings = draft.settings
+    given = ("bf16" if is_bf16(settings.trainer.precision) else "32") if draft.is_given(PRECISION) else None
     safe = f"the trained model is in {folder.archive}"
     advice = "the same command or `megatron-rs convert` exports it"
     if is_ahead_of_checkpoints(folder.archive):
         advice = "export that file with `megatron-rs convert`; `train` would repeat the steps that no checkpoint has"
     try:
         with failing(advice), waiting("exporting the model"):
-            place = folder.export(partial(_write_folder, folder, settings, base))
+            place = folder.export(partial(_write_folder, folder, settings, base, given))
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
         is_folder = place.suffix != ".nemo"
         if is_folder:
             trained = load_checkpoint_model_config(str(folder.archive))
-            mention_precision(place, trained, settings.trainer.precision, settings.model.rs.rounding)
+            mention_precision(place, trained, settings.model.rs.rounding)
             mention_card(place)
             mention_modelfile(place)
             for file in sorted(place.glob("*.gguf")):
@@ -188,9 +201,8 @@ def _export(folder: RunFolder, settings: RunSettings, base: Path) -> None:
     report_displaced(folder.outputs)
 
 
-def _write_folder(run: RunFolder, settings: RunSettings, base: Path, folder: Path) -> None:
+def _write_folder(run: RunFolder, settings: RunSettings, base: Path, precision: str | None, folder: Path) -> None:
     whole, lora = (base, str(run.archive)) if has_adapters(settings.model) else (run.archive, None)
-    precision = "bf16" if is_bf16(settings.trainer.precision) else "32"
     options = replace(run.export_options, rounding=settings.model.rs.rounding)
     nemo_to_hf.export(str(whole), str(folder), precision, lora, **asdict(options))
     nemo_to_hf.mention_omitted(load_checkpoint_model_config(str(whole)))

@@ -24,7 +24,9 @@ from nemo_aligner.configuration.run_settings import (
     is_rule,
 )
 from nemo_aligner.configuration.stored_code import check_stored_setting
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
+from nemo_aligner.rewards.private_options import is_hidden
 from nemo_aligner.settings import leaves
 
 # The length of a schedule follows from that of the run.
@@ -75,6 +77,8 @@ def _take_stored(draft: Draft, own_keys: Sequence[str], stored: dict, checkpoint
             OmegaConf.update(as_it_was, key, value, merge=False, force_add=True)
     for key in open_keys:
         if _value(as_it_was if _is_interpolation(cfg, key) else cfg, key) != wanted[key]:
+            if is_hidden(wanted[key]):
+                raise ConfigError(f"{checkpoint} does not store its reward's options; give the reward and {key} again")
             check_stored_setting(key, wanted[key], checkpoint)
             draft.set(key, wanted[key], Origin.RESUMED, AS_BEFORE)
             changed.append(key)

@@ -331,8 +331,10 @@ class Flags:
     )
 
     concurrency: int = flag(16, "Endpoint", "Maximum number of requests in flight", commands=_OFFLINE, min=1)
-    api_key_env: str = flag(
-        "OPENAI_API_KEY", "Endpoint", "Environment variable that holds the API key", commands=_OFFLINE, metavar="NAME"
+    api_key_env: str | None = flag(
+        None, "Endpoint",
+        "Environment variable that has the API key (default: OPENAI_API_KEY for OpenAI or OPENAI_BASE_URL, else none)",
+        commands=_OFFLINE, metavar="NAME",
     )
     extra_body: str | None = flag(
         None, "Endpoint", "Further fields of each request, as YAML or JSON: '{reasoning_effort: high}'",

@@ -22,6 +22,7 @@ from nemo_aligner.models.settings import (
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.precision import PRECISION, ROUNDING, is_bf16
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.private_options import hidden
 from nemo_aligner.settings import leaves, sections
 
 # Keys of `trainer`, and keys and sections of `model`.
@@ -31,6 +32,7 @@ TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
     "data.chat_template_kwargs", "data.labels", "data.response_format", "data.every_turn", "peft.peft_scheme",
+    "data.skip_validation_prompts",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
@@ -84,7 +86,7 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
     targets = settings.get(TARGET_MODULES)
     if targets is not None:
         settings[TARGET_MODULES] = sorted({module for target in targets for module in TARGETS[target]})
-    return {key: value for key, value in settings.items() if ".remote_rm." not in key}
+    return hidden({key: value for key, value in settings.items() if ".remote_rm." not in key})
 
 
 def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
@@ -102,7 +104,7 @@ def is_rule(key: str) -> bool:
 
 def changed_settings(stored: dict, own: dict) -> list[str]:
     """The keys that differ between a checkpoint's settings and this run's, both from `tracked_settings`."""
-    as_it_was, as_it_is = {**_DEFAULTS, **stored}, {**_DEFAULTS, **own}
+    as_it_was, as_it_is = {**_DEFAULTS, **hidden(stored)}, {**_DEFAULTS, **own}
     not_compared = UNTRACKED_KEYS | (_UNKNOWN_IF_ABSENT - stored.keys())
     not_compared |= {
         key for key in filter(is_rule, {**stored, **own}) if stored.get(key) in UNDECIDED or own.get(key) in UNDECIDED
@@ -119,7 +121,7 @@ def _has_no_schedule(settings: dict) -> bool:
 
 
 def changes_in_words(keys: list[str], stored: dict, own: dict) -> str:
-    return ", ".join(f"{assigned(key, own.get(key))} (was {stored.get(key)})" for key in keys)
+    return ", ".join(f"{assigned(key, own.get(key))} (was {hidden(stored).get(key)})" for key in keys)
 
 
 def check_immutable(stored: dict, own: dict, ckpt_path: str | Path) -> None:

@@ -36,6 +36,9 @@ class DataSettings(OpenSection):
         None,
         description='alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"',
     )
+    skip_validation_prompts: bool = Field(
+        False, description="if data_prefix names each split's files: do not train on the prompts of the validation files"
+    )
     validation_impl: Literal["json", "jsonl", "rollouts", None] = Field(
         None,
         description="with data_impl=rollouts, what the validation files hold; jsonl: prompts to sample and score; "

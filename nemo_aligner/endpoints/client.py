@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import openai
 
+from nemo_aligner.endpoints.api_key import key_variable_for
 from nemo_aligner.errors import one_line
 
 ChatPrompt = Sequence[Mapping] | str  # messages, or a text to continue
@@ -54,14 +55,17 @@ class ChatClient:
     """Requests completions of one model. The API key is read from the environment and removed from all errors.
 
     Args:
-        key_variable: the environment variable with the key, if the server needs one.
+        key_variable: the environment variable with the key; for None, see `key_variable_for`.
         timeout_s: the timeout of a whole request, in seconds.
         key_setting: what the user calls `key_variable`, for messages.
     """
 
-    def __init__(self, url: str, model: str, key_variable: str, timeout_s: float, key_setting: str = "key_variable"):
+    def __init__(
+        self, url: str, model: str, key_variable: str | None, timeout_s: float, key_setting: str = "key_variable"
+    ):
         self.url, self.model = url, model
-        self._key_variable, self._timeout_s, self._key_setting = key_variable, timeout_s, key_setting
+        self._key_variable = key_variable_for(url, key_variable)
+        self._timeout_s, self._key_setting = timeout_s, key_setting
 
     def with_timeout(self, timeout_s: float) -> "ChatClient":
         """Return a copy of this client with another timeout and its own connections, usable in another event loop."""
@@ -155,8 +159,11 @@ class ChatClient:
             raise BadReply(f"the response ended with finish_reason {choices[0].finish_reason!r}")
 
     def _key_problem(self, error: Exception) -> str:
+        said = one_line(self._redacted(str(error)))
+        if not self._key_variable:
+            return f"the server needs an API key; name the variable that holds it with {self._key_setting} ({said})"
         state = "holds one that it rejects" if self._key else "is not set"
-        setting, said = f"{self._key_setting}={self._key_variable}", one_line(self._redacted(str(error)))
+        setting = f"{self._key_setting}={self._key_variable}"
         return f"{setting}: the server needs an API key, and this variable {state} ({said})"
 
     def _unreachable(self, error: Exception) -> str:

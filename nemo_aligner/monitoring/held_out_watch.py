@@ -16,6 +16,7 @@ from nemo_aligner.report.validation_loss import read_losses
 from nemo_aligner.words import step_name
 
 _COLUMNS = ["prompt", "problem", "reward"]
+_LOSS_TOLERANCE = 0.02  # relative; a validation loss is logged without a standard error
 
 
 @dataclass(frozen=True)
@@ -132,9 +133,23 @@ class HeldOutWatch:
             return f"no validation since {since} was better (trainer.rs.patience={self._patience})"
         return None
 
+    def is_last_worse(self) -> bool:
+        """Return whether the last model is measurably worse than the best trained one."""
+        trained = [each for each in self.validations if each.step > 0]
+        return bool(trained) and _is_worse(trained[-1], max(trained, key=_rank))
+
+    def harm_in_words(self) -> str | None:
+        """Return a phrase if even the best trained model is measurably worse than the start; otherwise None."""
+        if len(self.validations) < 2 or self.validations[0].step > 0:
+            return None
+        start, best = self.validations[0], max(self.validations[1:], key=_rank)
+        name, sign = ("loss", -1) if start.is_loss else ("reward", 1)
+        change = f"{sign * start.reward:.3f} to {sign * best.reward:.3f}"
+        return f"the validation {name} went from {change} at the best step" if _is_worse(best, start) else None
+
     def _best(self) -> Validation:
         """Return the validation with the highest reward, or the earliest one in a tie."""
-        return max(self.validations, key=lambda each: -math.inf if math.isnan(each.reward) else each.reward)
+        return max(self.validations, key=_rank)
 
     def _add(self, validation: Validation) -> tuple[Validation, float, float] | None:
         """Record a validation, and return a comparison with the best earlier one if the new one is significantly worse.
@@ -150,6 +165,15 @@ class HeldOutWatch:
             return None
         self._has_fallen = True
         return best, change, error
+
+
+def _rank(validation: Validation) -> float:
+    return -math.inf if math.isnan(validation.reward) else validation.reward
+
+
+def _is_worse(later: Validation, earlier: Validation) -> bool:
+    change, error = difference(earlier.rollouts, later.rollouts)
+    return bool(change < -(_LOSS_TOLERANCE * abs(earlier.reward) if earlier.is_loss else SURE * error))
 
 
 def _likely_cause(best: Validation, now: Validation, num_passes: float, lr: float) -> str:

@@ -180,9 +180,10 @@ class SelectionWatch:
         return f"{share} are empty{malformed}; {remedy}"
 
     def _below_threshold(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
-        if self._acceptance is None:
+        if self._acceptance is None and table.reward.max() != 0:
             return "unselected", "none of the usable responses was selected"
-        threshold, name = self._acceptance.at_least, self._acceptance.reward
+        acceptance = self._acceptance or Acceptance(1.0)  # as with `selection.skip_failed`
+        threshold, name = acceptance.at_least, acceptance.reward
         rewards = table.get(f"{PART_PREFIX}{name}", table.reward)
         if source == "answers":
             return "rejected", "the reward rejects the reference answers; check that they are in the form it asks for"

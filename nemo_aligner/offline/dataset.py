@@ -37,7 +37,7 @@ class Tally:
         outcomes: the number of prompts for each of `OUTCOMES`.
         num_malformed: responses with a tool call that could not be parsed.
         num_unanswered: responses that ended by themselves, but have only reasoning.
-        num_unrewarded: examples with a reward of 0 or less.
+        num_incomplete: prompts that have failed, are left out, or have a response without a reward.
     """
 
     num_prompts: int = 0
@@ -47,7 +47,7 @@ class Tally:
     num_unanswered: int = 0
     num_unscored: int = 0
     num_examples: int = 0
-    num_unrewarded: int = 0
+    num_incomplete: int = 0
     skipped: Counter[str] = field(default_factory=Counter)
     outcomes: Counter[str] = field(default_factory=Counter)
     failed_grades: FailedGrades = field(default_factory=FailedGrades)
@@ -68,6 +68,7 @@ class Tally:
         ended = (each.parsed for each in responses if each.is_end)
         self.num_unanswered += sum(each.is_blank and each.answer.has_reasoning for each in ended)
         self.num_unscored += len(responses) - len(rewards)
+        self.num_incomplete += len(rewards) < len(rollouts)
         for response in responses:
             self.failed_grades.add(response.details)
         if rewards:
@@ -160,7 +161,6 @@ def write_dataset(
                 for row in (row for row in rows if seen.add(identity(row))):
                     write_example(row)
                     tally.num_examples += 1
-                    tally.num_unrewarded += row.get("reward", 1) <= 0
             is_written = bool(rows) or dataset is None
             tally.add_outcome(group, is_written, is_written or bool(accepted_and_rejected(responses, selection)[0]))
     return tally

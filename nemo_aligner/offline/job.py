@@ -35,6 +35,7 @@ from nemo_aligner.offline.prompts import PromptSet
 from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scorer import running_rewards
+from nemo_aligner.offline.selecting import without_failures
 from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.stranded_responses import stop_with_responses
@@ -387,6 +388,7 @@ class Job(contextlib.ExitStack):
 
     def write(self, sampler: Sampler, outputs: Outputs, rollouts: Path, dataset: Path | None = None) -> Tally:
         """Write the saved responses, the selected dataset and the list of failed prompts, and return their counts."""
+        self.settings = replace(self.settings, selection=without_failures(self.settings.selection, sampler.groups()))
         groups = counting(sampler.groups(), "writing", len(self.prompts))
         failed = sibling(dataset or rollouts, "failed")
         with contextlib.ExitStack() as stack:

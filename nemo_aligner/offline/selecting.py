@@ -1,12 +1,13 @@
 """Selects the responses to a prompt that become training examples, in the formats of TRL's SFT and DPO trainers."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from operator import attrgetter
 
 from nemo_aligner.offline.settings import DatasetSettings
 from nemo_aligner.rollout import Rollout
-from nemo_aligner.sampling.selection import Acceptance, first_matching, select_rollouts
+from nemo_aligner.sampling.selection import Acceptance, are_binary, first_matching, select_rollouts
 
 
 def num_wanted(selection: DatasetSettings) -> int:
@@ -16,6 +17,13 @@ def num_wanted(selection: DatasetSettings) -> int:
     responses.
     """
     return (selection.keep or 1) * (2 if selection.format == "preference" else 1)
+
+
+def without_failures(selection: DatasetSettings, groups: Iterable[Sequence[Rollout]]) -> DatasetSettings:
+    """Return `selection` with a threshold of 1, if it has none for its SFT examples and all rewards are 0 or 1."""
+    is_open = selection.format == "sft" and selection.min_reward is None
+    is_binary = is_open and are_binary(each.reward for group in groups for each in group)
+    return replace(selection, min_reward=1.0) if is_binary else selection
 
 
 def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:

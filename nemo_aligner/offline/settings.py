@@ -128,7 +128,7 @@ class Resources:
     tensor_parallel: int | None = None
     pipeline_parallel: int | None = None
     concurrency: int = Flags.concurrency
-    api_key_env: str = Flags.api_key_env
+    api_key_env: str | None = Flags.api_key_env
     token_budget: int | None = None
     collective_timeout: float = Flags.collective_timeout
 

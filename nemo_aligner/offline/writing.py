@@ -15,7 +15,6 @@ import pyarrow.parquet as pq
 
 from nemo_aligner.data.files.formats import PARQUET
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import log
 from nemo_aligner.sampling.rollout_lines import as_json
 from nemo_aligner.terminal import counting
 
@@ -47,11 +46,11 @@ def writing(path: Path) -> Iterator[Callable[[Mapping], object]]:
         lines.unlink()
 
 
-def warn_of_misleading_name(output: Path) -> None:
-    """Warn if `output` has a spreadsheet or table suffix such as .csv, because the file will hold JSON Lines."""
+def check_name(output: Path) -> None:
+    """Raise ConfigError if `output` has a table's suffix such as .csv, because the file would hold JSON Lines."""
     if output.name.lower().removesuffix(".gz").endswith((*_UNWRITTEN_FORMATS, ".xls", ".tab")):
-        log.warning(
-            f"--output {output} will hold JSON Lines, which a spreadsheet cannot read; end the name in .jsonl or "
+        raise ConfigError(
+            f"--output {output} would hold JSON Lines, which a spreadsheet cannot read; end the name in .jsonl or "
             ".parquet. For a CSV file, convert it with pandas.read_json(FILE, lines=True).to_csv(NEW_FILE)"
         )
 
@@ -91,7 +90,7 @@ def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterab
     if target is not None:
         if target.suffix.lower() in _UNWRITTEN_FORMATS:
             raise ConfigError(f"--output {target}: that format is not written; end it in .jsonl or .parquet")
-        warn_of_misleading_name(target)
+        check_name(target)
         return partial(_write_rows, writing)
     open_file: Callable = gzip.open if magic.startswith(b"\x1f\x8b") else open
     try:

@@ -143,7 +143,7 @@ def no_gain(heldout: pd.DataFrame) -> list[str]:
     if pd.isna(change) or change > SURE * error:
         return []
     finding = "is worse than" if change < -SURE * error else "is not measurably better than"
-    return [f"result     the last step's model {finding} the start: reward {with_error(change, error, '+')}"]
+    return [f"result     the trained model {finding} the start: reward {with_error(change, error, '+')}"]
 
 
 def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:

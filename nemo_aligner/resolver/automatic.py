@@ -6,14 +6,13 @@ a value of a higher origin outranks it.
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import chain
 
-import numpy as np
 import torch
 from omegaconf import DictConfig
 
 from nemo_aligner.algorithms.progress import data_position
+from nemo_aligner.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.configuration.combinations import has_package
 from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
@@ -37,7 +36,6 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.launch.launcher import started_layout
 from nemo_aligner.loading.options import ModelOptions
-from nemo_aligner.log import log
 from nemo_aligner.memory.estimates import GIB
 from nemo_aligner.memory.inputs import longest_prompt, longest_with_answer, reserved_bytes
 from nemo_aligner.memory.packs import plan_spare_memory, plan_with_packs
@@ -53,12 +51,14 @@ from nemo_aligner.rewards.functions.instances import default_num_workers
 from nemo_aligner.rewards.names import built_in_threshold, calls_a_model, is_judge, is_majority_vote, may_be_paid_for
 from nemo_aligner.rewards.sources import function_sections, reward_sources
 from nemo_aligner.run.policy import IN_FLOAT32, ON_A_CPU, context_of
+from nemo_aligner.sampling.selection import are_binary
 from nemo_aligner.settings import check_multiple, value_at
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
 _WITH_RETRIES = 32  # responses per prompt; with adaptive sampling, per kept response
 _STEPS = 20
+_MOST_IDLE_STEPS = 5
 _MOST_UPDATES = 4  # per step; a wider sampling phase keeps a GPU full for longer
 _FEWEST_STEPS_PER_EPOCH = 10  # with several updates, so that the default steps do not repeat a small dataset more
 STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
@@ -82,14 +82,17 @@ def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | 
         earlier: the saved settings of the run that is resumed; None for a new run.
     """
     yield from for_hardware(stored, draft, data, earlier)
-    if data.validation:
-        _warn_of_trained_prompts(data, draft)
+    if data.validation and (earlier is None or earlier.model.data.get("skip_validation_prompts")):
+        yield Choice("model.data.skip_validation_prompts", True, "training on them would inflate the score")
     if _has_responses(draft):
         yield from _for_responses(data, draft)
     else:
         yield from for_reward(draft)
         yield from _for_prompts(data, draft, earlier)
         yield from _for_unsolved_prompts(draft)
+        if draft.settings.model.rs.accept.at_least is None and not draft.settings.model.rs.selection.at_random:
+            yield Choice("model.rs.selection.skip_failed", True, "among rewards of 0 and 1, 0 is a failure")
+    yield Choice("trainer.rs.max_idle_steps", _MOST_IDLE_STEPS, "a run that finds nothing to train on has no result")
     yield _greedy_validation(draft, earlier)
 
 
@@ -288,22 +291,28 @@ def _warm_up_batch_size(draft: Draft) -> Choice:
 def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
     model = draft.settings.model
     yield Choice(_FILES, _by_split(data.trained, data.validation or data.trained), "--rollouts", Origin.DERIVED)
+    num_trained, num_held_out = count_split_prompts(draft.values.model.data, model.seed)
     if data.validation:
         if model.data.validation_impl == "rollouts":
             ranking = {f"exp_manager.checkpoint_callback_params.{key}": value for key, value in _BY_LOSS.items()}
             yield from _each(ranking, "the validation loss ranks the checkpoints")
-        yield from _for_validation(count_split_prompts(draft.values.model.data, model.seed)[1], draft)
+        yield from _for_validation(num_held_out, draft)
     else:
         unused = {"trainer.rs.val_check_interval": 0, "exp_manager.checkpoint_callback_params.save_top_k": 0}
         yield from _each(unused, "there is no validation set")
     files = [RolloutFile(path, _form(draft)) for path in data.trained]
     prompts = [file[row] for file in files for row in range(len(file))]
     most = max(len(prompt["rollouts"]) for prompt in prompts)
+    rewards = {each["reward"] for prompt in prompts for each in prompt["rollouts"] if SCHEMA_ERROR not in each}
+    if 0 in rewards and are_binary(rewards):
+        yield Choice("model.rs.accept.at_least", 1.0, "among rewards of 0 and 1, 0 is a failure")
+    elif len(rewards) == 1 and most > 1:
+        yield Choice("model.rs.top_n_rollouts", most, "no reward ranks the responses to a prompt")
     yield Choice(_SAMPLES, max(most, model.rs.top_n_rollouts), "the most that a prompt has in the file")
-    yield from _for_steps(len(prompts), draft, data.updates or 1, bool(data.updates))
-    if most > 1 and len(prompts) < model.rs.num_rollout_samples:
+    yield from _for_steps(num_trained, draft, data.updates or 1, bool(data.updates))
+    if most > 1 and num_trained < model.rs.num_rollout_samples:
         raise ConfigError(
-            f"{', '.join(data.trained)}: lines with the same prompt form a group, and the {len(prompts)} groups are "
+            f"{', '.join(data.trained)}: lines with the same prompt form a group, and the {num_trained} groups are "
             f"fewer than {assigned(_PROMPTS, model.rs.num_rollout_samples)}; lower it. --keep {most} trains on all "
             "responses of a group"
         )
@@ -313,19 +322,6 @@ def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, li
     return {"train": [*trained], "validation": [*validation], "test": [*trained]}
 
 
-def _warn_of_trained_prompts(data: Data, draft: Draft) -> None:
-    """Warn if validation prompts are also in the training set, which inflates the score."""
-    form = replace(_form(draft), chat_template_kwargs="", response_format="")  # as `digests_of` reads prompts
-    kind = RolloutFile if _has_responses(draft) else PromptFile
-    held_out = RolloutFile if draft.settings.model.data.validation_impl == "rollouts" else PromptFile
-    files = [kind(path, form) for path in data.trained], [held_out(path, form) for path in data.validation]
-    trained, measured = (np.concatenate([digests_of(file, 0, form.system_prompt) for file in of]) for of in files)
-    count = int(np.isin(measured, trained).sum())
-    if count:
-        log.warning(
-            f"{count} of the {len(measured)} validation prompts are also in the training set, which inflates "
-            "the score; remove them from one of the files"
-        )
 
 
 # Validation

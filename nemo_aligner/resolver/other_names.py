@@ -51,7 +51,7 @@ _OURS = {
     "use_vllm": "nothing: the built-in engine samples from the training weights",
     "tensor_parallel_size": "--tensor-parallel",
     "base_url": "the URL in place of the model",
-    "api_key": "the environment variable OPENAI_API_KEY, or --api-key-env",
+    "api_key": "an environment variable, which --api-key-env names",
     "beta": "--kl-penalty, which is per response, not per token",
     "kl_coef": "--kl-penalty",
     "mask_truncated_completions": "nothing, as that is the default; --train-on-truncated turns it off",

@@ -125,7 +125,6 @@ class StoredRun:
         has_ended = bool(state) and (self._has_all_steps or state["epoch"] >= loop.max_epochs)
         self._has_stopped_early = not has_ended and self._num_rs_steps > 0 and self._meets_stop_condition()
         has_ended |= self._has_stopped_early
-        self._has_ended = has_ended
         self.has_work_left = self.has_validation_left or not has_ended
 
     def check(self, request: TrainRequest, writes_output: Callable[[], bool]) -> None:
@@ -154,8 +153,8 @@ class StoredRun:
         Both are results of `inputs_of`. An input that was not recorded counts as unchanged.
 
         Raises:
-            ConfigError: if the run was trained with another model class, or if a Python program has changed a function
-                or a class of a run that has no step left.
+            ConfigError: if the run was trained with another model class, or if it has no work left and an input has
+                changed.
         """
         if (trained_with := earlier.get(_MODEL_CLASS, inputs[_MODEL_CLASS])) != inputs[_MODEL_CLASS]:
             raise ConfigError(
@@ -170,22 +169,16 @@ class StoredRun:
             is_changed = _is_revised(before[name], now[name]) if has_revisions else name in changed
             if name == _REVISIONS or not is_changed:
                 continue
-            if self._has_ended and has_revisions:
+            if not self.has_work_left:
                 raise ConfigError(
-                    f"{name} has changed, or a value that it uses, but {self._folder} holds a finished run, which was "
-                    f"trained with its old version; give another --run to train with the new one; {self._more} "
-                    "continues this run with it"
+                    f"{name} has changed{', or a value that it uses' * has_revisions}, but {self._folder} holds a "
+                    "finished run, which was trained with its old version; give another --run to train with the new "
+                    f"one; {self._more} continues this run with it, and `megatron-rs convert` exports the old model"
                 )
-            effect = (
-                "the steps so far used its old version, so earlier validation scores may not be comparable with new "
-                "ones"
+            log.warning(
+                f"{name} has changed, by an edit or an upgrade; the steps so far used its old version, so earlier "
+                "validation scores may not be comparable with new ones"
             )
-            if self._has_ended:
-                effect = (
-                    "the run is finished, so nothing was trained with it, and the model and the scores are those of "
-                    "the old version; give another --run to train with the new one"
-                )
-            log.warning(f"{name} has changed, by an edit or an upgrade; {effect}")
 
     def _check_length(self, given: Draft, writes_output: Callable[[], bool]) -> None:
         loop = self._cfg.trainer.rs
@@ -201,9 +194,14 @@ class StoredRun:
         loop = self._cfg.trainer.rs
         if loop.stop_at_reward is None and loop.patience is None:
             return False
+        return self.validations().reason_to_stop() is not None
+
+    def validations(self, last_step: float | None = None) -> HeldOutWatch:
+        """Read the run's logged validations up to `last_step`, by default that of its checkpoint."""
+        loop, last_step = self._cfg.trainer.rs, self.step if last_step is None else last_step
         watch, logged = HeldOutWatch(loop.stop_at_reward, loop.patience), read_rollouts(self._folder, "val")
-        watch.replay([each for each in logged_validations(logged, self._folder / "rollouts") if each.step <= self.step])
-        return watch.reason_to_stop() is not None
+        watch.replay([each for each in logged_validations(logged, self._folder / "rollouts") if each.step <= last_step])
+        return watch
 
     def _check_unchanged(self) -> None:
         """Raise ConfigError if the command has other settings than the finished run was trained with."""

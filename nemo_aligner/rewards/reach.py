@@ -31,6 +31,10 @@ _IGNORED_KEYS = ("__doc__", "_stop_words_id")  # the second is an address, which
 _SCALARS = (int, float, complex, bool, type(None), type(...))
 CACHED_FUNCTION = type(functools.cache(len))  # the type of a function with `lru_cache`, which has no public name
 _FUNCTION_HOLDERS = (FunctionType, classmethod, staticmethod, property, CACHED_FUNCTION)
+_OF_CODE = (
+    "co_code", "co_exceptiontable", "co_names", "co_varnames", "co_freevars", "co_cellvars", "co_flags", "co_argcount",
+    "co_posonlyargcount", "co_kwonlyargcount",
+)  # fmt: skip
 
 
 @dataclass(frozen=True)
@@ -142,15 +146,14 @@ class _Walk:
         yield from self._code_parts(function.__code__, function.__globals__)
 
     def _code_parts(self, code: CodeType, variables: dict[str, Any]) -> Iterator[str]:
-        yield ascii([code.co_argcount, code.co_kwonlyargcount, code.co_varnames])
+        """Yield everything in a code object except its name, its location and its docstring, and what it refers to."""
+        yield ascii([getattr(code, name, None) for name in _OF_CODE])
         for instruction in dis.get_instructions(code):
             operation, argument = instruction.opname, instruction.argval
-            if operation not in ("NOP", "EXTENDED_ARG"):  # these depend on the layout of the source
-                yield operation
-                if isinstance(argument, CodeType):
-                    yield from self._code_parts(argument, variables)
-                else:
-                    yield self.digest(argument) if instruction.opcode in dis.hasconst else ascii(argument)
+            if instruction.opcode in dis.hasconst:
+                constant = code.co_consts[instruction.arg or 0]
+                is_code = isinstance(constant, CodeType)
+                yield from self._code_parts(constant, variables) if is_code else [self.digest(constant)]
             if operation in ("LOAD_GLOBAL", "LOAD_NAME") and argument in variables:
                 value = variables[argument]
                 is_module = issubclass(type(value), ModuleType)

@@ -17,7 +17,6 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert.export.prompt import usage_in_brief
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
-from nemo_aligner.precision import is_bf16
 from nemo_aligner.report.best_step import (
     best_checkpoint,
     best_in_words,
@@ -54,19 +53,23 @@ def show_results(
     losses = read_losses(log_dir / "rollouts")
     last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
     export = {"output": output, "with_prompt": with_prompt}
+    # The scores are those of the model that the run hands over.
+    archive = _archive_in(log_dir, settings)
+    step = step_of_archive(archive) if archive else None
+    scores = heldout if step is None or heldout.empty else heldout[heldout.step <= step]
     for paragraph in (
-        [*typical_examples(heldout)],
+        [*typical_examples(scores)],
         [
-            *changes_in_words(heldout, num_sft_steps),
-            *finished_in_words(heldout),
-            *warm_up_in_words(heldout, num_sft_steps),
+            *changes_in_words(scores, num_sft_steps),
+            *finished_in_words(scores),
+            *warm_up_in_words(scores, num_sft_steps),
             *best,
             *unkept_best_in_words(log_dir, heldout, num_sft_steps),
         ],
-        labels_in_words(before_and_after(heldout), is_brief=True),
+        labels_in_words(before_and_after(scores), is_brief=True),
         losses_in_words(losses),
         [
-            *_verdict(trainer, heldout),
+            *_verdict(trainer, heldout, scores),
             *_advice(settings, log_dir, trainer, export, heldout, losses),
             *_files(settings, log_dir, trainer, output, last_is_best, len(best) == 1, with_prompt),
         ],
@@ -75,13 +78,13 @@ def show_results(
             note(line)
 
 
-def _verdict(trainer: RSTrainer, heldout: pd.DataFrame) -> Iterator[str]:
+def _verdict(trainer: RSTrainer, heldout: pd.DataFrame, scores: pd.DataFrame) -> Iterator[str]:
     """Yield a caution if the last step's validation is not in the log, as after a full disk; or else `no_gain`."""
     if trainer.loop_settings.val_check_interval > 0 and len(heldout) and (logged := heldout.step.max()) < trainer.step:
         ends, last = (step_name(int(step), trainer.num_sft_steps) for step in (logged, trainer.step))
         yield f"caution    these scores end at {ends}, because the log has no validation of the last step, {last}"
     elif trainer.has_updated is not False:
-        yield from no_gain(heldout)
+        yield from no_gain(scores)
 
 
 def _advice(
@@ -130,9 +133,7 @@ def _files(
 ) -> Iterator[str]:
     if (log_dir / PAGE).exists():
         yield f"report     {log_dir / PAGE}"
-    own = log_dir / "checkpoints" / f"{settings.exp_manager.name}.nemo"
-    archive = own if own.exists() else next((log_dir / "checkpoints").glob("*.nemo"), None)
-    if archive is None:
+    if (archive := _archive_in(log_dir, settings)) is None:
         return
     remarks = ["LoRA adapters only"] if has_adapters(settings.model) else []
     if not last_is_best:
@@ -153,6 +154,11 @@ def _files(
         yield f"export     for transformers or vLLM: {command}"
 
 
+def _archive_in(log_dir: Path, settings: RunSettings) -> Path | None:
+    own = log_dir / "checkpoints" / f"{settings.exp_manager.name}.nemo"
+    return own if own.exists() else next((log_dir / "checkpoints").glob("*.nemo"), None)
+
+
 def _has_tools_as_text(model: Any) -> bool:
     has_tools = model.environments is not None and model.environments.tools
     return bool(has_tools) and has_chat_template(model.tokenizer) and template_of(model.tokenizer).has_tools_as_text
@@ -168,8 +174,6 @@ def _how_to_export(settings: RunSettings, trainer: RSTrainer, log_dir: Path, mod
         model, options["lora"] = Path(str(settings.pretrained_checkpoint.restore_from_path)), model
     if value_at(trainer.model.cfg, "hf_original.num_left_out"):  # such as a vision encoder
         options["original"] = value_at(trainer.model.cfg, "hf_base_model.name") or "MODEL"
-    elif is_bf16(settings.trainer.precision):
-        options["precision"] = "bf16"
     return advised_command("convert", model, log_dir / "hugging_face", **options)
 
 

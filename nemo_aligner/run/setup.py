@@ -4,6 +4,7 @@ import contextlib
 import copy
 import functools
 import types
+from typing import Any
 
 from megatron.core import parallel_state
 from nemo.collections.nlp.parts.megatron_trainer_builder import MegatronTrainerBuilder
@@ -31,6 +32,8 @@ from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
 from nemo_aligner.models.nlp.gpt.own_optimizer import drop_distributed_optimizer_keys
 from nemo_aligner.models.settings import PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
+from nemo_aligner.rewards.private_options import hidden_in
+from nemo_aligner.settings import plain
 
 # Keys of a parameter group that do not come from the config.
 OPTIMIZER_STATE = ("params", "step")
@@ -292,7 +295,10 @@ class CustomLoggerWrapper:
         self.apply_fn("log_metrics", {f"{prefix}{key}": value for key, value in metrics.items()}, step=step)
         self.apply_fn("save")  # so that a killed run does not lose its metrics
 
-    log_hyperparams = functools.partialmethod(apply_fn, "log_hyperparams")
+    def log_hyperparams(self, params: Any) -> None:
+        """Log a run's settings, without the options of its rewards."""
+        self.apply_fn("log_hyperparams", hidden_in(plain(params) if OmegaConf.is_config(params) else params))
+
     log_table = functools.partialmethod(apply_fn, "log_table")
     log_image = functools.partialmethod(apply_fn, "log_image")
     finalize = functools.partialmethod(apply_fn, "finalize", "success")

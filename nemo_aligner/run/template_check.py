@@ -135,7 +135,7 @@ def _check_responses(file: RolloutFile, given: GivenRollouts, form: RecordForm) 
 def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
     """Return the model's tokenizer, or None if the tokenizer cannot be loaded without building the model.
 
-    Warns of `chat_template_kwargs` that the model's chat template does not use.
+    Raises ConfigError for `chat_template_kwargs` that the model's chat template does not use.
     """
     try:
         tokenizer = load_tokenizer(model)
@@ -143,7 +143,10 @@ def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
         return None
     for name in json.loads(form.chat_template_kwargs or "{}") if has_chat_template(tokenizer) else ():
         if not template_of(tokenizer).reads(name) and not (name == SWITCH and tokenizer.had_preamble):
-            warn_once(f"{named('model.data.chat_template_kwargs')}: the model's chat template does not use {name}")
+            raise ConfigError(
+                f"{named('model.data.chat_template_kwargs')}: the model's chat template does not use {name}; correct "
+                "the name, or leave it out"
+            )
     return tokenizer
 
 

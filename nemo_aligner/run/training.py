@@ -93,10 +93,12 @@ class Supervisor:
 
     Attributes:
         trainer_class, model_class: subclasses of `RSTrainer` and `MegatronGPTRSModel` to use in their place.
+        prefers_best: the archive gets the best model if the last one is measurably worse.
     """
 
     trainer_class: type[RSTrainer] | None = None
     model_class: type[MegatronGPTRSModel] | None = None
+    prefers_best = False
 
     @property
     def output(self) -> Path | None:
@@ -243,7 +245,7 @@ def _train(
             export_bytes=disk.export_beside_run,
             wait_minutes=config.settings.trainer.rs.disk_wait_minutes,
             may_copy=from_first_process(lambda: has_room_for_checkpoint_copy(config.values)),
-            before_save=partial(_note_scores, rs_trainer),
+            before_save=partial(_before_save, rs_trainer, supervisor.prefers_best),
             on_saved=supervisor.saved,
         )
     rs_trainer.fit()
@@ -255,8 +257,10 @@ def _train(
     return is_complete
 
 
-def _note_scores(rs_trainer: RSTrainer) -> None:
-    """Put the validation scores into the model's config, which rank 0 writes into checkpoints and the archive."""
+def _before_save(rs_trainer: RSTrainer, prefers_best: bool) -> None:
+    """Choose the model of the final archive, and put the validation scores into the config that rank 0 writes."""
+    if prefers_best and rs_trainer.step >= rs_trainer.max_steps and rs_trainer.monitor.held_out.is_last_worse():
+        rs_trainer.ckpt_callback.save_best_model = True
     if is_global_rank_zero():
         OmegaConf.update(rs_trainer.model.cfg, SCORES, scores_in_words(rs_trainer), force_add=True)
 

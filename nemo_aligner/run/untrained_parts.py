@@ -7,15 +7,13 @@ from typing import Any
 
 from nemo_aligner.chat.messages import is_trained
 from nemo_aligner.chat.reasoning import REASONING_KEYS
-from nemo_aligner.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.chat.template import MARK, QUESTION, has_chat_template, template_of
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.data_files import paths_of
 from nemo_aligner.data.nlp.openai_rows import is_preference_pair
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.data.nlp.rollout_file import RolloutFile, has_rewards, split_conversation
+from nemo_aligner.data.nlp.rollout_file import has_rewards, split_conversation
 from nemo_aligner.data.nlp.transcripts import Transcript, says_something
-from nemo_aligner.flag_names import assigned
 from nemo_aligner.log import log
 from nemo_aligner.terminal import counting
 
@@ -32,22 +30,8 @@ def warn_of_untrained_parts(model: Any, tokenizer: Any) -> None:
     form, has_responses = RecordForm.of(model.data), model.data.data_impl == "rollouts"
     for path in dict.fromkeys(paths_of(model.data, "train")):
         survey = _Survey(replace(form, every_turn=False).open(path), form, has_responses)
-        warnings = [*survey.warnings(tokenizer)]
-        if has_responses:
-            warnings += _of_equal_answers(RolloutFile(path, form), model.rs.top_n_rollouts)
-        for warning in warnings:
+        for warning in survey.warnings(tokenizer):
             log.warning(f"{path}: {warning}")
-
-
-def _of_equal_answers(file: RolloutFile, num_kept: int) -> Iterator[str]:
-    """Yield a warning if SFT drops answers because prompts have more than `num_kept`, and all rewards are equal."""
-    groups = [[each for each in file[row]["rollouts"] if SCHEMA_ERROR not in each] for row in range(len(file))]
-    sizes, rewards = list(map(len, groups)), {answer["reward"] for group in groups for answer in group}
-    if len(rewards) == 1 and (count := sum(max(0, size - num_kept) for size in sizes)):
-        yield (
-            f"SFT leaves out {count:,} of {sum(sizes):,} answers, because their prompts have several and "
-            f"{assigned('model.rs.top_n_rollouts', num_kept)} keeps only the first; --keep {max(sizes)} trains on all"
-        )
 
 
 class _Survey:

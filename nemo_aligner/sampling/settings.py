@@ -62,6 +62,10 @@ class SelectionSettings(Section):
         description="without a threshold: skip prompts whose responses all tie below the step's highest reward. "
         "If 6 prompts have low partial credit and 4 do better, the lowest 2 are skipped too",
     )
+    skip_failed: bool = Field(
+        False,
+        description="without a threshold: if all rewards of a step are 0 or 1, train on no response with 0",
+    )
     at_random: bool = Field(
         False,
         description="control experiment: train on the same number of randomly chosen responses; not "

@@ -28,6 +28,7 @@ from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.rewards.private_options import has_options
 from nemo_aligner.settings import value_at
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
@@ -145,7 +146,7 @@ class RunFolder(Claim):
             self.weights_saved(step)  # an earlier launch may have been killed just after a checkpoint
             after_step = step if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
-            write_record(self._state / _PENDING, pending)
+            write_record(self._state / _PENDING, pending, is_private=True)
             self.weights_saved(step)
 
     def weights_saved(self, step: int | None = None) -> None:
@@ -161,10 +162,10 @@ class RunFolder(Claim):
         pending = read_record(self._state / _PENDING) if is_first_process() else {}
         if not pending or (step is not None and step <= pending["after_step"]):
             return
-        text = self._with_header(pending["settings"])
+        text, is_private = self._with_header(pending["settings"]), has_options(yaml.safe_load(pending["settings"]))
         if self._owns_copy():
-            write_atomically(self._copy, text)
-        write_atomically(self._state / _SETTINGS, text)
+            write_atomically(self._copy, text, is_private)
+        write_atomically(self._state / _SETTINGS, text, is_private)
         write_record(self._state / _INPUTS, pending["inputs"])
         (self._state / _PENDING).unlink()
 

@@ -68,12 +68,12 @@ def test_the_flag_reaches_an_endpoint_a_dataset_and_a_reward(invoke, server):  #
     assert "2 responses to 2 of 2 prompts" in compared.output
 
 
-def test_a_variable_that_the_template_does_not_use_gets_a_warning(invoke, model, log_lines):  # noqa: F811
+def test_a_variable_that_the_template_does_not_use_is_an_error(invoke, model):  # noqa: F811
     write("chats.jsonl", questions())
-    flags = "--chat-template-kwargs", "{enable_thinking: false, thinking: false}"
-    result = invoke("train", model, "--rollouts", "chats.jsonl", *flags, "--dry-run")
-    assert "assistant:<think></think>" in result.stdout
-    assert log_lines == ["--chat-template-kwargs: the model's chat template does not use thinking"]
+    command = "train", model, "--rollouts", "chats.jsonl", "--dry-run", "--chat-template-kwargs"
+    assert "assistant:<think></think>" in invoke(*command, "{enable_thinking: false}").stdout
+    result = invoke(*command, "{enable_thinkng: false}")
+    assert result.exit_code == 2 and "the model's chat template does not use enable_thinkng" in result.output
 
 
 @pytest.mark.parametrize(

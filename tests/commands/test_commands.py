@@ -39,9 +39,9 @@ def run(tmp_path, monkeypatch):
     records = [{"text": f"the quick brown fox {number}", "answer": number} for number in range(3)]
     Path("prompts.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
 
-    def invoke(*arguments) -> str:
+    def invoke(*arguments, code=0) -> str:
         result = CliRunner().invoke(app, list(map(str, arguments)))
-        assert result.exit_code == 0, result.output
+        assert result.exit_code == code, result.output
         return result.output
 
     return invoke
@@ -282,9 +282,9 @@ def test_scoring_goes_on_where_a_reward_has_failed(run):
     assert "before" not in run(*command)
 
 
-def test_prompts_beyond_the_context_are_left_out_and_counted(run, tiny_nemo):
+def test_prompts_beyond_the_context_count_towards_the_limit_of_failures(run, tiny_nemo):
     Path("long.jsonl").write_text(json.dumps({"text": "the quick fox " * 99}) + '\n{"text": "one"}\n{"text": ""}\n')
-    said = run("generate", tiny_nemo, "--prompts", "long.jsonl", "--output", "out.jsonl", "--max-length", 2)
+    said = run("generate", tiny_nemo, "--prompts", "long.jsonl", "--output", "out.jsonl", "--max-length", 2, code=1)
     assert "2 of 3 prompts are left out: they are empty, or longer than the 127 tokens" in said
     assert [json.loads(line)["prompt_index"] for line in Path("out.jsonl").read_text().splitlines()] == [1]
 
@@ -306,6 +306,7 @@ def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
     in_a_process(
         "train", tiny_nemo, "--prompts", "prompts.jsonl", "--reward", "rewards.py:length", "--run", "run",
         "trainer.rs.max_steps=1", "model.rs.num_rollouts_per_prompt=2", "model.rs.length_params.max_length=8",
+        "--train-on-truncated",
     )  # fmt: skip
     cfg = OmegaConf.load(tmp_path / "run.yaml")
     assert cfg.trainer.rs.max_steps == 1 and cfg.model.rs.num_rollout_samples == 8

@@ -181,9 +181,9 @@ def test_labels_are_counted_in_the_training_files(plan, source):
     assert "labels     3 in the column 'answer': 'cold' (10), 'mild' (10), 'hot' (10)" in text
 
 
-def test_an_output_named_csv_gets_a_warning(cli, log_lines):  # noqa: F811
+def test_an_output_named_csv_is_an_error(cli):  # noqa: F811
     write("rows.jsonl", [{"question": "Day", "response": "cold", "reward": 1}])
-    assert "will hold JSON Lines" in cli("generate rows.jsonl --output best.csv") + "".join(log_lines)
+    assert "would hold JSON Lines" in cli("generate rows.jsonl --output best.csv", code=2)
 
 
 def test_the_proposed_command_continues_sft_on_unused_rows(model, cli):  # noqa: F811

@@ -1,6 +1,7 @@
 """`--precision` and `--rounding` in the commands: what is chosen, resumed, exported and said."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -72,8 +73,18 @@ def test_mistakes(base, cli, words, error):  # noqa: F811
 def test_the_advice_for_a_float32_export_is_a_command_that_runs(base, cli):  # noqa: F811
     train(base, "small", "--max-steps 1")
     command = "convert again again-bf16 --precision bf16"
-    assert f"megatron-rs {command}" in cli("convert runs/small again")
+    assert f"megatron-rs {command}" in cli("convert runs/small again --precision float32")
     cli(command)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
+def test_an_export_has_the_precision_of_the_original(base, cli, dtype):  # noqa: F811
+    shutil.copytree(base, "original")
+    LlamaForCausalLM.from_pretrained(base).to(dtype).save_pretrained("original")
+    cli("convert original model.nemo")
+    cli("convert model.nemo again")
+    before, after = (load_file(f"{name}/model.safetensors") for name in ("original", "again"))
+    assert all(after[name].dtype == dtype and after[name].equal(weight) for name, weight in before.items())
 
 
 def test_a_run_in_bf16_resumes_exactly_without_its_flags(base, cli):  # noqa: F811
@@ -105,7 +116,7 @@ def test_a_resumed_run_keeps_rounding_to_nearest_until_it_is_told_otherwise(base
 @pytest.mark.parametrize("optimizer", ["adamw", pytest.param("mcore_distributed_optim", marks=pytest.mark.exhaustive)])
 def test_merged_lora_keeps_the_update(base, cli, optimizer):  # noqa: F811
     flags = f"--lora --lr 2e-5 --max-steps 4 model.optim.name={optimizer}"
-    train(base, "float32", flags)
+    train(base, "float32", f"{flags} --precision float32")
     train(base, "bf16", f"{flags} {BF16}")
     assert "rounded to nearest, which loses" in cli(f"convert runs/bf16 nearest {BF16} --rounding nearest")
     assert share(base, "float32", "nearest") < 0.7 and 0.9 < share(base, "float32", "bf16") < 1.1

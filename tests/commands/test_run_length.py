@@ -47,16 +47,11 @@ def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):
         assert result.exit_code == 2 and "only LoRA adapters; give the run's folder my run," in result.output
 
 
-@pytest.mark.slow
-def test_a_run_that_trained_on_nothing_says_so(invoke, tiny_nemo):  # noqa: F811
-    printed = in_a_process("train", tiny_nemo, *DATA, "--batch-size", 2, "--max-length", 4, "--max-steps", 1,
-                           "--min-reward", 1000)  # fmt: skip
-    assert "did not change the model" in printed and "megatron-rs " not in printed
 
 
-def test_a_repeated_mapping_gets_a_warning(invoke):  # noqa: F811
+def test_a_repeated_mapping_is_an_error(invoke):  # noqa: F811
     result = invoke("train", "--columns", "{messages: text}", "--columns={answer: code}", "--help")
-    assert "warning: only the last --columns is used" in result.output
+    assert result.exit_code == 2 and "--columns is repeated" in result.output
 
 
 def test_too_few_groups_of_responses_are_explained(invoke, tiny_nemo):  # noqa: F811

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from nemo_aligner.report.validation_loss import losses_in_words, read_losses
-from tests.support.commands import in_a_process, invoke  # noqa: F401
+from tests.support.commands import in_a_process, invoke, start_command  # noqa: F401
 from tests.support.files import write
 from tests.support.tiers import by_tier
 
@@ -44,7 +44,8 @@ def loss_in_transformers(folder) -> float:
 
 
 def test_the_loss_chooses_the_best_model_and_stops_the_run(invoke, tiny_hf):  # noqa: F811
-    command = "train", tiny_hf, *COMMAND, "--lr", 0.02, "--best", "--output", "best", "trainer.rs.patience=2"
+    write("train.jsonl", [{"prompt": f"the lazy {number}", "completion": " brown dog"} for number in range(32)])
+    command = "train", tiny_hf, *COMMAND, "--lr", 0.02, "--output", "best", "trainer.rs.patience=2"
     printed = in_a_process(*command)
     losses = read_losses(Path("runs/rs/rollouts"))
     best = losses.iloc[1:].idxmin()
@@ -59,7 +60,7 @@ def test_the_loss_chooses_the_best_model_and_stops_the_run(invoke, tiny_hf):  # 
 
 @pytest.mark.parametrize("layout", by_tier(LAYOUTS, quick=(), slow=("DP",)))
 def test_the_loss_is_the_same_in_every_layout(tiny_hf, layout):
-    in_a_process("train", tiny_hf, *COMMAND, "--max-steps", 1, "--lr", 0.01, "--output", "last", *LAYOUTS[layout])
+    in_a_process("train", tiny_hf, *COMMAND, "--max-steps", 1, "--lr", 0.001, "--output", "last", *LAYOUTS[layout])
     expected = [loss_in_transformers(each) for each in (tiny_hf, "last")]
     assert read_losses(Path("runs/rs/rollouts")).tolist() == pytest.approx(expected, rel=1e-5)
 
@@ -87,3 +88,11 @@ def test_settings_that_need_a_reward_or_exclude_it(invoke, tiny_nemo, more, prob
 def test_the_last_lines(losses, last_line):
     lines = losses_in_words(pd.Series(losses, dtype=float))
     assert last_line in lines[-1] and (losses[1] < losses[2]) == any("best       step 1" in line for line in lines)
+
+
+def test_a_model_that_is_worse_than_the_start_is_not_exported(invoke, tiny_hf):  # noqa: F811
+    command = "train", tiny_hf, *COMMAND, "--lr", 0.02, "--max-steps", 2, "--output", "trained"
+    process = start_command(*command)
+    assert "training made the model worse" in "".join(process.communicate()) and process.returncode == 1
+    assert invoke(*command).exit_code == 1
+    assert Path("runs/rs/checkpoints/rs.nemo").exists() and not Path("trained").exists()

@@ -227,6 +227,7 @@ def test_the_snippet_of_a_run_with_tools_and_without_an_export(run, monkeypatch)
     Path("tool.py").write_text('def f():\n    """Go."""\n    return "a"\n')
     lengths = "model.data.seq_length=1024", "model.encoder_seq_length=1024", "model.max_position_embeddings=1024"
     flags = [*(flag for flag in TRAIN if flag != "--train-on-truncated"), "--tools", "tool.py:f"]
+    flags.append("trainer.rs.max_idle_steps=null")
     printed = in_a_process("train", "model", *flags, "--max-steps", "1", "--run", "tools", *lengths)
     prompt, question = prompt_of_snippet("tools"), read("tools/rollouts/val_rank0.jsonl")[0]["chat"]["messages"][-1]
     assert prompt.startswith("s:You can call") and prompt.endswith(f"u:{question['content']}<|endoftext|>akind:")

@@ -8,6 +8,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import with_text
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.testing.tiny_models import END
 from tests.support.commands import cli  # noqa: F401
 from tests.support.files import read, write
@@ -30,19 +31,19 @@ def prompt(question="What is 40 + 2?"):
 
 
 @pytest.mark.parametrize("name", by_tier(NAMES, quick=["qwen3", "gemma4", "deepseekv3", "llama3_1_v2"], slow=NAMES))
-def test_a_published_template_leaves_no_answer_in_the_prompt_without_a_warning(name, log_lines):
+def test_a_published_template_leaves_no_answer_in_the_prompt(name):
     template = template_of(tokenizer := published_tokenizer(name))
     chat = [user("Hello"), assistant("Hi."), user("What is 40 + 2?"), assistant("It is 42.")]
     text, form = template.render(chat, add_generation_prompt=False), RecordForm(answer_marks=template.answer_marks)
     for unanswered in (template.render(chat[:1]), template.render(chat[:3])):
         assert with_text(with_prompt({"text": unanswered}, form), tokenizer) == {"text": unanswered}
-    assert not any("finished turn" in line for line in log_lines)
-    record = with_text(with_prompt({"text": text}, form), tokenizer)
     if name.startswith("llama3_1_v2"):  # it always writes a generation prompt
-        assert record["text"] == text and "finished turn" in log_lines[-1]
+        with pytest.raises(ConfigError, match="finished turn"):
+            with_text(with_prompt({"text": text}, form), tokenizer)
         return
+    record = with_text(with_prompt({"text": text}, form), tokenizer)
     assert "40 + 2" in record["text"] and "42." not in record["text"] and text.startswith(record["text"])
-    assert record["answer"] == "It is 42." and not any("finished turn" in line for line in log_lines)
+    assert record["answer"] == "It is 42."
     if (known := with_prompt({"text": text}))["text"] != text:
         assert known["text"] == record["text"]
 
@@ -58,11 +59,11 @@ def test_sft_learns_the_rest_of_the_text(name, data_impl, tmp_path):
     assert (context + target).endswith(text[: text.index("It is 42.")][-40:] + target[target.index("It is 42.") :])
 
 
-def test_reasoning_that_stays_in_the_prompt_of_gpt_oss_gets_a_warning(log_lines):
+def test_reasoning_that_stays_in_the_prompt_of_gpt_oss_is_an_error():
     template = template_of(tokenizer := published_tokenizer("gptoss"))
     text = template.render([user("Hello"), assistant("Hi.", thinking="A greeting.")], add_generation_prompt=False)
-    record = with_text(with_prompt({"text": text}, RecordForm(answer_marks=template.answer_marks)), tokenizer)
-    assert record["answer"] == "Hi." and "finished turn" in log_lines[0]
+    with pytest.raises(ConfigError, match="finished turn"):
+        with_text(with_prompt({"text": text}, RecordForm(answer_marks=template.answer_marks)), tokenizer)
 
 
 @pytest.mark.parametrize("column", ["text", "prompt"])
@@ -78,11 +79,11 @@ def test_a_chat_without_a_finished_answer_stays_as_it_is(text):
     assert with_prompt({"text": text}, FORM) == {"text": text}
 
 
-def test_an_answer_that_stays_in_the_prompt_gets_a_warning(log_lines):
+def test_an_answer_that_stays_in_the_prompt_is_an_error():
     tokenizer = published_tokenizer("deepseekv3")
     text = template_of(tokenizer).render([user("Hello"), assistant("Hi.")], add_generation_prompt=False)
-    assert with_text(with_prompt({"text": text}), tokenizer)["text"] == text
-    assert "end with a finished turn" in log_lines[0]
+    with pytest.raises(ConfigError, match="ends with a finished turn"):
+        with_text(with_prompt({"text": text}), tokenizer)
 
 
 @pytest.mark.slow

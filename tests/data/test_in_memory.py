@@ -11,6 +11,7 @@ import ipaddress
 import sqlite3
 import types
 import uuid
+from collections import namedtuple
 from pathlib import Path
 
 import attrs
@@ -439,3 +440,25 @@ def test_the_rows_of_a_database_keep_their_names():
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.row_factory = sqlite3.Row
         assert listed(database.execute("select 'a?' as prompt, 1 as answer"), "prompts") == [ROW]
+
+
+def test_a_function_among_the_tools_becomes_its_schema():
+    def weather(city: str):
+        """Look up the weather.
+
+        Args:
+            city: The city.
+        """
+
+    (row,) = listed([{"messages": CHAT, "tools": [weather]}], "prompts", reader())
+    assert row["tools"][0]["function"]["parameters"]["required"] == ["city"]
+    with pytest.raises(TypeError, match=r"prompts\[0\]\['tools'\]\[0\] cannot be described as a tool"):
+        listed([{"messages": CHAT, "tools": [lambda city: None]}], "prompts", reader())
+
+
+@pytest.mark.parametrize(
+    "row", [pd.Series({"question": "a?", "answer": "b"}), namedtuple("Row", "question answer")(*"ab")]
+)
+def test_a_single_row_is_not_read_as_several_prompts(row):
+    with pytest.raises(TypeError, match="may be one row or several"):
+        listed(row, "prompts")

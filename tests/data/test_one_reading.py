@@ -122,6 +122,7 @@ def draw(seed: int) -> Case:
         for number, question in enumerate(questions)
     ]
     system = generator.choice([None, "Be ${brief}."])
+    system = None if isinstance(make_prompt("q"), str) else system  # raw text would refuse it
     before = [{"role": "system", "content": system}] if system else []
     prompts = [each if isinstance(each, str) else [*before, *each] for each in map(make_prompt, questions)]
     path = f"data.{generator.choice(['jsonl', 'jsonl.gz', 'json', 'csv', 'parquet'])}"
@@ -251,6 +252,7 @@ def test_a_run_and_its_log_have_the_same_prompts(seed, chat_model, tokenizer, mo
     monkeypatch.setenv(WITH_REPORT, "1")
     case, reward = draw(seed), ("--reward", "mine.py:seen")
     data = "--rollouts", case.path, "--validation", case.path, *case.flags
+    data += ("model.data.skip_validation_prompts=False",)
     printed = in_a_process("train", str(chat_model), *data, *reward, "--max-length", "4", "--run", "run")
     assert seen_by_reward() == case.for_reward and "model sees '" in printed and "loss on    'r0" in printed
     assert 'class="in-loss">r0' in Path("run/report.html").read_text()
@@ -327,7 +329,8 @@ def test_a_dry_run_shows_a_response_that_is_trained_on(chat_model):
         "table.jsonl",
         [{"question": "B?", "response": "no", "reward": 0}, {"question": "A?", "response": "yes", "reward": 1}],
     )
-    flags = "--validation", "table.jsonl", "--reward", "exact_match", "--min-reward", 1, "--dry-run"
+    write("other.jsonl", [{"question": "C?", "answer": "yes"}])
+    flags = "--validation", "other.jsonl", "--reward", "exact_match", "--min-reward", 1, "--dry-run"
     said = command("train", chat_model, "--rollouts", "table.jsonl", *flags)
     assert "#   | A?<|im_end|>" in said and "#   > yes" in said
 

@@ -150,7 +150,6 @@ def chat(*texts):
         ([{"messages": [assistant("Welcome"), *chat(*"ab")]}], {}, "before the first user message"),
         ([{"messages": chat(*"abc")}], {}, "1 messages that follow"),
         ([{"messages": [{**user("a"), "name": "x"}, assistant("b", refusal=None)]}], {}, "keys of messages: name (1);"),
-        ([{"messages": chat("a", answer)} for answer in "xyz"], {}, "2 of 3 answers"),
         ([{"messages": chat("a", answer), "reward": len(answer)} for answer in ("x", "xy")], {}, None),
         ([PAIR], {}, "this is not DPO"),
     ],

@@ -327,9 +327,11 @@ def test_tsv_without_quoting(write, row, text):
     assert [record["text"] for record in file] == texts
 
 
-def test_tsv_with_a_quote_across_lines_gets_a_warning_and_a_setting(write, log_lines):
+def test_tsv_with_a_quote_across_lines_needs_a_delimiter(write):
     path = write(b'text\tlabel\na\tx\n"b\tx\nc\tx\nd"\ty\n', "rows.tsv")
-    assert len(RecordFile(path)) == 2 and "line 3 opens a quote" in log_lines[0] and "unquoted-tab" in log_lines[0]
+    with pytest.raises(ConfigError, match=r"^[^:]*rows\.tsv, line 3 opens a quote.*unquoted-tab"):
+        RecordFile(path)
+    assert len(RecordFile(path, delimiter="\t")) == 2
     assert [record["text"] for record in RecordFile(path, delimiter="unquoted-tab")] == ["a", '"b', "c", 'd"']
 
 
@@ -348,13 +350,14 @@ def test_skipped_title_lines_are_noted_before_nemo_sets_the_log_level(write, mon
 
 
 @pytest.mark.parametrize("above, header, end", [("An export\n", "text\tlabel", "\tx"), ("", "text", "")])
-def test_tsv_without_quoting_below_a_title_or_with_one_column(write, log_lines, above, header, end):
+def test_tsv_without_quoting_below_a_title_or_with_one_column(write, above, header, end):
     def texts_of(name, *texts):
         content = f"{above}{header}\n" + "".join(f"{text}{end}\n" for text in texts)
         return [record["text"] for record in RecordFile(write(content.encode(), name))]
 
     assert texts_of("word.tsv", "a", '"b" c', "d") == ["a", '"b" c', "d"]
-    assert len(texts_of("span.tsv", "a", '"b', 'c"')) == 2 and "opens a quote" in log_lines[-1]
+    with pytest.raises(ConfigError, match="opens a quote"):
+        texts_of("span.tsv", "a", '"b', 'c"')
 
 
 @pytest.mark.parametrize("rows", [b'"a"\t"x"\n"b "c" d"\t"x"\n"e"\t"y"\n', b'"a ""b"""\tx\nc\t"cut off\n'])

@@ -40,10 +40,11 @@ def in_transformers(**variables):
     )
 
 
-def test_a_column_that_is_not_passed_gets_a_warning_and_leaves_the_prompt_unchanged(log_lines):
-    assert text_of(with_prompt(ROW)) == in_transformers()
-    (warning,) = log_lines
-    assert "the column 'documents' does not reach it" in warning and warning.endswith(ENTRY)
+def test_a_column_that_is_not_passed_is_an_error():
+    with pytest.raises(ConfigError, match="the column 'documents' does not reach it") as raised:
+        text_of(with_prompt(ROW))
+    assert ENTRY in str(raised.value)
+    assert text_of(with_prompt(ROW, RecordForm((("notes", "documents"),)))) == in_transformers()
 
 
 @pytest.mark.parametrize(
@@ -102,7 +103,7 @@ def test_the_advised_entry_works_in_a_run_and_in_its_config(cli):  # noqa: F811
     Path(save_tiny_llama(Path("model"), max_position_embeddings=512), "chat_template.jinja").write_text(TEMPLATE)
     write("rows.jsonl", [{"messages": f"Code {n}?", "documents": DOCUMENTS} for n in range(6)])
     flags = "--prompts rows.jsonl --reward mine.py:length --max-length 2"
-    assert ENTRY in cli(f"generate model {flags} -n 1 --output out.jsonl")
+    assert ENTRY in cli(f"generate model {flags} -n 1 --output out.jsonl", code=2)
     training = f"train model {flags} -n 2 --batch-size 2 --max-steps 1 --train-on-truncated --run run"
     assert "does not reach" not in cli(training, '--columns {"chat_template_kwargs.documents":"documents"}')
     cli("evaluate model --config run.yaml --prompts rows.jsonl --output evaluation")
@@ -118,6 +119,12 @@ def test_cells_that_pandas_has_written_in_python_syntax_are_read(tmp_path):
     assert [tool["function"]["name"] for tool in record["tools"]] == ["open"]
 
 
-def test_tools_that_cannot_be_read_get_a_warning(log_lines):
-    with_prompt({"messages": ROW["messages"], "tools": "[{'name': 'open'}\n {'name': 'close'}]"})
-    assert any("their prompts have no tools" in line for line in log_lines)
+def test_tools_that_cannot_be_read_are_an_error():
+    with pytest.raises(ValueError, match='"tools" is no valid list'):
+        with_prompt({"messages": ROW["messages"], "tools": "[{'name': 'open'}\n {'name': 'close'}]"})
+
+
+@pytest.mark.parametrize("form", [RecordForm(system_prompt="Be brief."), RecordForm(chat_template_kwargs='{"a": 1}')])
+def test_what_raw_text_would_drop_is_an_error(form):
+    with pytest.raises(ConfigError, match="cannot apply to a prompt that is raw text"):
+        with_prompt({"text": "I loved this film."}, form)

@@ -33,9 +33,15 @@ SCORED = [
 )
 def test_selection_from_a_file(cli, flags, expected):
     write("scored.jsonl", [dict(zip(("text", "response", "reward", "finished"), row, strict=True)) for row in SCORED])
-    said = cli("generate scored.jsonl --output out.jsonl", flags)
+    cli("generate scored.jsonl --output out.jsonl", flags)
     assert [tuple(value for value in row.values() if isinstance(value, str)) for row in read("out.jsonl")] == expected
-    assert ("reward of 0 or less" in said) == (flags == "")
+
+
+@pytest.mark.parametrize(("flags", "expected"), [("", ["42"]), ("--min-reward 0", ["42", "41"])])
+def test_among_rewards_of_0_and_1_a_failure_is_no_example(cli, flags, expected):
+    write("r.jsonl", [{"text": "a", "response": "42", "reward": 1}, {"text": "b", "response": "41", "reward": 0}])
+    cli("generate r.jsonl --output out.jsonl", flags)
+    assert [row["completion"] for row in read("out.jsonl")] == expected
 
 
 def test_a_threshold_of_pairs_is_said_to_hold_for_the_chosen_response(cli):

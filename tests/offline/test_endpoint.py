@@ -60,6 +60,7 @@ def test_pairs_are_the_same_from_the_model_and_from_its_scored_file(cli, server)
 def test_an_interrupted_job_repeats_nothing(cli, server, monkeypatch, how):
     monkeypatch.setattr(sampler, "RESPONSES_PER_CHUNK", 16)
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    monkeypatch.setenv("OPENAI_BASE_URL", server.url)
     cli("generate", server.url, EVEN, how, "--output whole.jsonl")
     server.requests.clear()
     Path("scored").unlink()
@@ -204,3 +205,17 @@ def test_evaluate_compares_endpoints_on_raw_texts(cli, server):
     server.answer = lambda request: (200, {"choices": [{"text": request["model"][1:], "finish_reason": "stop"}]})
     said = cli("evaluate", f"{server.url}#m1 {server.url}#m2 --prompts texts.jsonl --reward mine.py:even")
     assert "m2 is better than m1 on 3 of 3 prompts" in said and server.requests[0]["path"] == "/v1/completions"
+
+
+@pytest.mark.parametrize(("flags", "is_sent"), [("", False), ("--api-key-env OPENAI_API_KEY", True)])
+def test_another_server_gets_openais_key_only_if_the_user_names_it(cli, server, monkeypatch, flags, is_sent):
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    monkeypatch.delenv("OPENAI_BASE_URL", raising=False)
+    cli("generate", server.url, EVEN, flags, "--output out.jsonl")
+    assert {KEY in request["key"] for request in server.requests} == {is_sent}
+
+
+def test_a_score_that_covers_only_some_prompts_is_an_error(cli, server):
+    Path("half.py").write_text("def f(responses, answer):\n    return [1.0 if x % 2 else None for x in answer]\n")
+    said = cli("evaluate", server.url, "--prompts chats.jsonl --reward half.py:f", code=1)
+    assert "3 of 6 prompts lack a response or a reward" in said

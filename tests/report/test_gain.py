@@ -31,9 +31,9 @@ def test_scores_that_end_before_the_last_step_get_a_caution(tmp_path, one_proces
     write_validations(tmp_path, "rw" * 10, "rw" * 10)
     heldout, trainer = read_rollouts(tmp_path, "val"), make_trainer(**VALIDATING)
     trainer.step = last = int(heldout.step.max())
-    assert "not measurably better" in " ".join(results._verdict(trainer, heldout))
+    assert "not measurably better" in " ".join(results._verdict(trainer, heldout, heldout))
     trainer.step += 2
-    (line,) = results._verdict(trainer, heldout)
+    (line,) = results._verdict(trainer, heldout, heldout)
     assert f"these scores end at step {last}" in line and line.endswith(f"step {last + 2}")
 
 

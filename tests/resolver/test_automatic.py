@@ -60,14 +60,12 @@ def test_all_prompts_of_a_file_to_measure_on_are_used(chosen):
 
 
 @pytest.mark.parametrize("impl", ["jsonl", "rollouts"])
-def test_prompts_that_are_both_learned_and_measured_are_counted(chosen, monkeypatch, impl):
-    warnings = []
-    monkeypatch.setattr(train_settings.log, "warning", warnings.append)
-    chosen(Data(["train.jsonl"], ["val.jsonl"]), f"model.data.data_impl={impl}")
-    assert warnings == []
+def test_validation_prompts_do_not_count_as_training_prompts(chosen, impl):
     Path("both.jsonl").write_text(Path("val.jsonl").read_text() + '{"text": "train 3", "answer": "b"}\n')
-    chosen(Data(["train.jsonl"], ["both.jsonl"]), f"model.data.data_impl={impl}")
-    assert warnings[0].startswith("1 of the 12 validation prompts are also in the training set")
+    cfg = chosen(Data(["train.jsonl"], ["both.jsonl"]), f"model.data.data_impl={impl}")
+    assert count_split_prompts(cfg.model.data, 1) == (39, 12)
+    with pytest.raises(ConfigError, match="all training prompts are validation prompts too"):
+        chosen(Data(["train.jsonl"], ["train.jsonl"]), f"model.data.data_impl={impl}")
 
 
 def test_responses_to_learn_from_can_be_measured_on_prompts(chosen):
@@ -101,7 +99,6 @@ def test_updates_per_step(chosen, monkeypatch, num_prompts, updates, settings, e
     monkeypatch.setattr(
         train_settings, "for_hardware", lambda *_: [Choice(f"trainer.{x}", 1, "") for x in ("devices", "num_nodes")]
     )
-    monkeypatch.setattr(train_settings, "_warn_of_trained_prompts", lambda *_: None)  # it reads every prompt
     Path("train.jsonl").write_text("".join(f'{{"text": "{number}", "answer": 1}}\n' for number in range(num_prompts)))
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"], updates=updates), "model.rs.reward.target=math", *settings)
     assert (cfg.model.rs.num_rollout_samples, cfg.model.global_batch_size) == expected

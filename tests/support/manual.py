@@ -12,6 +12,9 @@ TINY = {
     r"--batch-size \d+": "--batch-size 2",
     r"--config-name sums": r"\g<0> model.rs.num_rollout_samples=4 model.global_batch_size=4"
     " model.rs.rollout_micro_batch_size=4 model.rs.num_val_samples=2 model.rs.val_rollout_micro_batch_size=2",
+    # A random model solves no prompt.
+    r"megatron-rs train (?!-)\S+": r"\g<0> trainer.rs.max_idle_steps=null",
+    r"(?s)nemo_aligner\.train\(.*?max_steps=1": r'\g<0>, settings={"trainer.rs.max_idle_steps": None}',
     r"SmolLM2-360M": "SmolLM2-135M",
     r"make_prompts.py \S+ calls\n": rf"\g<0>sed -i '{TINY_LINES + 1},$d' calls/*.jsonl\n",
 }

@@ -151,7 +151,7 @@ def _train(config, for_nemo, trainer, user_code, supervisor, hosts, disk):
     return True
 
 
-def _write_folder(run, settings, base, folder):
+def _write_folder(run, settings, base, precision, folder):
     folder.mkdir()
     for name in ("config.json", "shard-1", "shard-2"):
         (folder / name).write_text(json.dumps(weights_of(run.archive)))

@@ -20,7 +20,7 @@ def main() -> None:
     parser.add_argument("--lora", help=".nemo archive of LoRA adapters, to be merged into the model")
     parser.add_argument("--output", required=True, help="folder to write; must not exist or be empty")
     parser.add_argument("--tokenizer", help="folder with the tokenizer, for archives that have only its name")
-    parser.add_argument("--precision", choices=list(PRECISIONS), default="32", help="dtype of the written weights")
+    parser.add_argument("--precision", choices=list(PRECISIONS), help="dtype of the weights; by default the original's")
     arguments = parser.parse_args()
     try:
         export(arguments.input, arguments.output, arguments.precision, arguments.lora, arguments.tokenizer)

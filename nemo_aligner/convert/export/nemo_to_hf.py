@@ -44,7 +44,7 @@ from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, fix_tokenizer_files, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
-from nemo_aligner.precision import Rounding, chosen_rounding
+from nemo_aligner.precision import Rounding, chosen_rounding, is_bf16
 from nemo_aligner.rounding import rounded
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
@@ -62,7 +62,7 @@ class Cast(NamedTuple):
 def export(
     archive_path: str | Path,
     output_path: str | Path,
-    precision: str = "32",
+    precision: str | None = None,
     lora_path: str | Path | None = None,
     tokenizer_path: str | Path | None = None,
     all_stop_strings: bool = False,
@@ -72,7 +72,8 @@ def export(
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
     The folder appears at `output_path` once it is complete. `precision` ("32" or "bf16") is the dtype of the written
-    weights. Any parallel layout of the training is supported. Memory holds one group of tensors at a time.
+    weights, by default the one in which the original was published.
+    Any parallel layout of the training is supported. Memory holds one group of tensors at a time.
     The other files are the original model's, as far as the archive has them; see `docs/reference/export.md`.
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
@@ -98,7 +99,8 @@ def export(
         else:
             tokenizer = _write_tokenizer(Path(tokenizer_path), cfg, folder)
         config = hf_config(cfg, family, tokenizer)
-        config.dtype = PRECISIONS[precision]
+        original = _original_files(archive, cfg, tokenizer_path)
+        config.dtype = _published_dtype(original, cfg) if precision is None else PRECISIONS[precision]
         generation_config = OmegaConf.to_container(cfg.get("hf_generation_config") or OmegaConf.create())
         padding = {}
         if tokenizer.pad_token is None:
@@ -112,7 +114,6 @@ def export(
         except ValueError as error:  # the name of a chat template is a path
             raise ConfigError(f"{archive_path}: {error}; give another --tokenizer") from error
         _write_config(config, family, folder)
-        original = _original_files(archive, cfg, tokenizer_path)
         write_files(folder, {name: content for name, content in original.of_model.items() if name != CONFIG})
         restore_config(folder, original.of_model)
         restore_tokenizer(folder, original.of_tokenizer, tokenizer, padding)
@@ -123,6 +124,15 @@ def export(
         write_extras(folder, trained, prompt, bool(tokenizer.chat_template))
         cast = Cast(functools.partial(_dtype_of, config), export_rounding(cfg, lora_path, rounding))
         _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
+
+
+def _published_dtype(original: OriginalFiles, cfg: DictConfig) -> torch.dtype:
+    """Return the dtype in the original's config.json, to which servers cast a model; without one, the archive's."""
+    stored = json.loads(original.of_model.get(CONFIG, b"{}"))
+    sections = (stored, stored.get("text_config") or {})
+    names = [section.get(key) for section in sections for key in ("dtype", "torch_dtype")]
+    of_archive = "bfloat16" if is_bf16(cfg.get("precision")) else "float32"
+    return getattr(torch, next((name for name in names if name in ("bfloat16", "float16", "float32")), of_archive))
 
 
 def _original_files(archive: Checkpoint, cfg: DictConfig, tokenizer_path: str | Path | None) -> OriginalFiles:

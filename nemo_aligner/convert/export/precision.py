@@ -17,9 +17,7 @@ from nemo_aligner.precision import Rounding, is_bf16
 from nemo_aligner.settings import value_at
 
 
-def mention_precision(
-    export: Path, trained: DictConfig, precision: object, rounding: Rounding, original: Path | None = None
-) -> None:
+def mention_precision(export: Path, trained: DictConfig, rounding: Rounding, original: Path | None = None) -> None:
     """Log advice if quantization or rounding can erase the small weight updates in an export.
 
     For an untrained model, advice is logged only if it is unknown whether that was dequantized.
@@ -27,15 +25,15 @@ def mention_precision(
     Args:
         export: its folder.
         trained: the config of the exported archive, or that of the adapters which were merged into it.
-        precision: the export's precision, as a value of `trainer.precision`.
-        original: the folder of `--original`, whose precision then applies.
+        original: the folder of `--original`.
     """
+    is_float32_export = _is_in_float32(export)
     is_merged = value_at(trained, "peft.peft_scheme") == "lora" or merged_from(trained) is not None
     if "rs" not in trained and not is_merged:
         # Only the original config.json shows whether an archive from before 0.10.0 was dequantized.
         has_config = value_at(trained, f"tokenizer.files.{ORIGINAL_FILES}") and "hf_base_model" in trained
         is_known = has_config or value_at(trained, QUANTIZED_FROM) or value_at(trained, SOURCE_CARD)
-        if not is_known and rounding == "stochastic" and is_bf16(precision) and not is_bf16(trained.get("precision")):
+        if not is_known and rounding == "stochastic" and not (is_float32_export or is_bf16(trained.get("precision"))):
             note("precision  bf16, rounded stochastically; for an untrained quantized model, pass --rounding nearest")
         return
     original_format = None if original is None else quantization_in(original)
@@ -48,7 +46,6 @@ def mention_precision(
     in_float32 = not is_bf16(trained.get("precision"))
     if not (in_float32 or value_at(trained, "peft.peft_scheme") == "lora"):
         return  # the weights are bf16 values already
-    is_float32_export = not is_bf16(precision) if original is None else _is_in_float32(original)
     if is_float32_export:
         in_bf16 = f"{export if export.name not in ('', '..') else export.resolve()}-bf16"
         command = advised_command("convert", export, in_bf16, precision="bf16")

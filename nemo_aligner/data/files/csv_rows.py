@@ -9,7 +9,7 @@ from itertools import islice
 
 from nemo_aligner.data.files.json_lines import LONGEST_RECORD
 from nemo_aligner.data.files.unpacking import Content
-from nemo_aligner.log import log, note_once
+from nemo_aligner.log import note_once
 
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _NO_DELIMITER = "\x1f"
@@ -91,10 +91,11 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
 def _unquoted_tsv(content: Content, is_given: bool) -> Dialect | None:
     """Return the dialect of a file that is a TSV table only if its quotes are text; otherwise None.
 
-    Warns if the file is a table in both readings, but has fewer rows with quoting.
-
     Args:
         is_given: the user has named the tab as the delimiter.
+
+    Raises:
+        ValueError: unless `is_given`, if the file is a table in both readings, but has fewer rows with quoting.
     """
     _, dialect = _try(content, "\t", is_quoted=False)
     first = [cells for _, cells in islice(read_rows(content, dialect), _SAMPLED_ROWS)]
@@ -110,11 +111,11 @@ def _unquoted_tsv(content: Content, is_given: bool) -> Dialect | None:
     if (quoted := _lines_of_table(content, replace(dialect, is_quoted=True))) is None:
         note_once(f"{content.path}: reading it as TSV without quoting, in which quotes are a part of the text")
         return dialect
-    if merged := set(literal) - set(quoted):
-        log.warning(
-            f"{content.path}: line {min(merged) - 1} opens a quote that a later line closes, so {len(literal) - 1:,} "
-            f"lines are read as {len(quoted) - 1:,} rows. That is right for a text with line breaks; if each line is a "
-            f"row, pass --delimiter {UNQUOTED_TAB}"
+    if not is_given and (merged := set(literal) - set(quoted)):
+        raise ValueError(
+            f"line {min(merged) - 1} opens a quote that a later line closes, so {len(literal) - 1:,} "
+            f"lines can be {len(quoted) - 1:,} rows. For texts with line breaks, pass --delimiter $'\\t'; if each line "
+            f"is a row, pass --delimiter {UNQUOTED_TAB}"
         )
     return None
 

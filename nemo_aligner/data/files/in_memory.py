@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import enum
 import functools
+import inspect
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import SimpleNamespace
@@ -52,6 +53,9 @@ def rows_of(values: Iterable, what: str) -> Iterable:
     """
     if isinstance(values, Mapping) and _are_columns(values):
         values = [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
+    is_labelled = isinstance(values, pd.Series) and values.index.inferred_type == "string"
+    if is_labelled or (isinstance(values, tuple) and hasattr(values, "_fields")):
+        raise TypeError(f"{what} may be one row or several; give [row] for one, or list(rows) for several")
     if isinstance(values, (str, bytes, Mapping)) or (not _defines_iteration(values) and _fields(values) is not None):
         are_splits = isinstance(values, Mapping) and not any(map(pd.api.types.is_scalar, values.values()))
         advice = f"; of several splits, name one of {[*values]}" if are_splits else ""
@@ -131,6 +135,18 @@ def plain(value: Any, place: Place, fallback: Fallback = _rejected) -> Any:
     return fallback(value, place)
 
 
+def _schema_of(tool: Any, place: Place) -> Any:
+    """Return a tool, or for a function the schema that `apply_chat_template` gives it, or raise TypeError."""
+    if not inspect.isroutine(tool):
+        return tool
+    from transformers.utils import DocstringParsingException, TypeHintParsingException, get_json_schema
+
+    try:
+        return get_json_schema(tool)
+    except (DocstringParsingException, TypeHintParsingException) as error:
+        raise TypeError(f"{_as_code(place)} cannot be described as a tool: {error}") from None
+
+
 def _checked_row(row: Any, place: Place, model_inputs: ModelInputs, describe: Fallback) -> Any:
     """Return a converted row. Raises TypeError if the model would read an object that `describe` must replace.
 
@@ -182,6 +198,9 @@ def _row(row: Any, place: Place, fallback: Fallback) -> Any:
             "as columns, convert it to a dict"
         )
         return str(row)
+    if isinstance(tools := columns.get("tools"), list | tuple):
+        schemas = [_schema_of(tool, (*place, "tools", index)) for index, tool in enumerate(tools)]
+        columns = {**columns, "tools": schemas}
     return {str(name): _cell(value, (*place, str(name)), fallback) for name, value in columns.items()}
 
 

@@ -11,7 +11,16 @@ from megatron.core import parallel_state
 from torch.utils.data import DataLoader, Dataset
 
 from nemo_aligner import device
-from nemo_aligner.data.nlp.data_files import JSON, SPLITS, Part, check_split_names, impl_of, open_parts, split_of
+from nemo_aligner.data.nlp.data_files import (
+    JSON,
+    SPLITS,
+    Part,
+    check_split_names,
+    impl_of,
+    open_parts,
+    split_of,
+    without_validation_prompts,
+)
 from nemo_aligner.data.nlp.datasets import BlendedDataset, RLHFDataset
 from nemo_aligner.data.nlp.held_out import KeptPrompts, split_files
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler, SequentialBatchSampler
@@ -89,6 +98,7 @@ def build_train_valid_test_datasets(
             ]
             for name, of in parts.items()
         }
+    parts["train"] = without_validation_prompts(parts["train"], parts["validation"], cfg.data)
     datasets = {
         name: build(of_split, num_samples=num_samples[split_of(name)], name=name) for name, of_split in parts.items()
     }

@@ -2,18 +2,20 @@
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from megatron.core.datasets.indexed_dataset import IndexedDataset
 from omegaconf import DictConfig
 
-from nemo_aligner.data.nlp.held_out import split_files
+from nemo_aligner.data.nlp.held_out import is_among, split_files
 from nemo_aligner.data.nlp.in_words import prompts_in_words, responses_in_words
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile, first_records
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.data.settings import DataSettings
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import note_once
 
 SPLITS = ("train", "validation", "test")
 _MOST_SHOWN = 5
@@ -69,10 +71,11 @@ def scored_paths(data: DictConfig) -> list[str]:
 def count_split_prompts(data: DictConfig, seed: int) -> tuple[int, int]:
     """How many prompts are to be trained on, and held out for validation, without a tokenizer. Errors as above."""
     if isinstance(data.data_prefix, Mapping):
-        by_split = [
+        trained, measured = (
             open_parts(data.data_prefix[name], impl_of(name, data, data.data_impl), data) for name in SPLITS[:2]
-        ]
-        return tuple(sum(len(part.rows) for part in parts) for parts in by_split)
+        )
+        by_split = without_validation_prompts(trained, measured, data), measured
+        return tuple(sum(len(part.documents) for part in parts) for parts in by_split)
     parts = open_parts(data.data_prefix, data.data_impl, data)
     splits = split_files([part.rows for part in parts], data, data.splits_string, seed)
     return tuple(sum(len(split[i]) for split in splits) for i in (0, 1))
@@ -106,6 +109,27 @@ def open_parts(files, data_impl: str, data: DictConfig) -> list[Part]:
     for weight, path in _weights_and_paths(files):
         rows = _open_rows(path, data_impl, data)
         parts.append(Part(weight, path, rows, np.arange(len(rows))))
+    return parts
+
+
+def without_validation_prompts(trained: list[Part], measured: list[Part], data: DictConfig) -> list[Part]:
+    """Return the `trained` parts, with `skip_validation_prompts` without the prompts that `measured` has.
+
+    Raises:
+        ConfigError: if that leaves nothing to train on.
+    """
+    if not DataSettings.view(data).skip_validation_prompts:
+        return trained
+    files = [part.rows for part in measured]
+    parts = [replace(part, documents=part.documents[~is_among(part.rows, files)[part.documents]]) for part in trained]
+    before, after = (sum(len(part.documents) for part in each) for each in (trained, parts))
+    if after == 0:
+        raise ConfigError(
+            "all training prompts are validation prompts too; give other prompts as --validation, or leave it out. To "
+            "score the model on what it is trained on, set model.data.skip_validation_prompts=False"
+        )
+    if after < before:
+        note_once(f"skipped    {before - after:,} prompts that duplicate a validation prompt")
     return parts
 
 

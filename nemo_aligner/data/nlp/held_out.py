@@ -120,6 +120,18 @@ def digests_of(file: Sequence[dict], seed: int, system_prompt: str | None) -> np
     return _digests(counting(records, "looking for duplicate prompts", len(file)), seed, system_prompt)
 
 
+def is_among(file: Sequence[dict], others: Iterable[Sequence[dict]]) -> np.ndarray:
+    """Return whether each prompt of a file is also in one of the `others`, as bool [len(file)]."""
+    return np.isin(_digests_as_read(file), np.concatenate([_digests_as_read(other) for other in others]))
+
+
+@functools.lru_cache(maxsize=16)
+def _digests_as_read(file: Sequence[dict]) -> np.ndarray:
+    """Return digests that include the run's template variables, which a file of responses cannot leave out."""
+    records = file.read(range(len(file))) if isinstance(file, PromptFile) else file
+    return _digests(counting(records, "looking for validation prompts", len(file)), 0, None)
+
+
 def _digests(records: Iterable[dict], seed: int, system_prompt: str | None) -> np.ndarray:
     """uint64, evenly distributed; another seed gives others."""
     salt = seed.to_bytes(8, "big")

@@ -37,7 +37,7 @@ from nemo_aligner.data.settings import DataSettings, saved_labels, saved_schema
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import LabelSet
 from nemo_aligner.literal_text import unprotected
-from nemo_aligner.log import warn_once
+from nemo_aligner.log import note_once, warn_once
 
 LONGEST = 10_000_000  # characters of a prompt
 _SYSTEM = ("system", "system_prompt")
@@ -300,10 +300,9 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         others[name] = originals.pop(name)  # scripts find it in records under its own name
     others |= {ORIGINAL: originals} if originals and form.keeps_originals else {}
     if isinstance(prompt, str):
-        warn_of_unused_system_prompt(form.system_prompt, prompt)
-        warn_of_unused_kwargs(form.chat_template_kwargs or variables)
+        check_raw_text(prompt, form.system_prompt, form.chat_template_kwargs or variables)
         if form.response_format:
-            warn_once("the schema of the response format is not added to prompts that are raw text; ask for it there")
+            note_once("format     the schema checks the answers, but is not added to raw text; ask for it there")
         return {"text": prompt, **others}, reading
     if not prompt[-1]["content"].strip() and prompt[-1]["role"] == "user" and not form.allow_empty_prompts:
         raise ValueError("the question is empty; write it, or remove the record")
@@ -323,16 +322,15 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     return {"messages": prompt, **others, **tools}, reading
 
 
-def warn_of_unused_system_prompt(system_prompt: str | None, text: str) -> None:
-    """For a prompt that reaches the model as this raw text."""
-    if system_prompt and system_prompt.strip() not in text:
-        warn_once("the system prompt is not added to prompts that are raw text or in a chat template already")
-
-
-def warn_of_unused_kwargs(kwargs: object) -> None:
-    """For a prompt that reaches the model as raw text, with these `chat_template_kwargs`."""
-    if kwargs:
-        warn_once("chat_template_kwargs have no effect on prompts that are raw text or in a chat template already")
+def check_raw_text(text: str, system_prompt: str | None, variables: object) -> None:
+    """Raise ConfigError if a prompt that reaches the model as this raw text would lose what was given with it."""
+    is_dropped = bool(system_prompt) and str(system_prompt).strip() not in text
+    if is_dropped or variables:
+        raise ConfigError(
+            f"{'the system prompt' if is_dropped else 'chat_template_kwargs'} cannot apply to a prompt that is raw "
+            "text or in a chat template already; leave that out, or, for a model with a chat template, make a question "
+            "in the column `text` a message with --columns '{messages: text}'"
+        )
 
 
 def _is_prompt(key: str, value, reading: Reading) -> bool:

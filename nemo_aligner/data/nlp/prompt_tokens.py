@@ -13,8 +13,8 @@ from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import decode, encode
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import opening_token
-from nemo_aligner.data.nlp.prompt_records import warn_of_unused_kwargs, warn_of_unused_system_prompt
-from nemo_aligner.data.nlp.template_columns import warn_of_unpassed_columns
+from nemo_aligner.data.nlp.prompt_records import check_raw_text
+from nemo_aligner.data.nlp.template_columns import check_columns_are_passed
 from nemo_aligner.device import current_device
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import warn_once
@@ -43,12 +43,11 @@ def with_text(record: dict, tokenizer: Any) -> dict:
     """
     if "messages" in record and is_whole_prompt(record, tokenizer):
         *before, last = record["messages"]
-        warn_of_unused_system_prompt(before[0]["content"] if before else None, last["content"])
-        warn_of_unused_kwargs(record.get("chat_template_kwargs"))
-        _warn_of_answer_in(last["content"], tokenizer)
+        check_raw_text(last["content"], before[0]["content"] if before else None, record.get("chat_template_kwargs"))
+        _check_has_no_answer(last["content"], tokenizer)
         return with_known_text(record, last["content"])
     if "messages" not in record:
-        _warn_of_answer_in(record["text"], tokenizer)
+        _check_has_no_answer(record["text"], tokenizer)
     token = None if "messages" in record else opening_token(record["text"])
     if token and has_chat_template(tokenizer) and not template_of(tokenizer).writes(token):
         warn_once(
@@ -58,12 +57,12 @@ def with_text(record: dict, tokenizer: Any) -> dict:
     return with_known_text(record, text_of_record(record, tokenizer))
 
 
-def _warn_of_answer_in(text: str, tokenizer: Any) -> None:
-    """Warn if a raw-text prompt is a whole chat in the model's template, which reading has not split."""
+def _check_has_no_answer(text: str, tokenizer: Any) -> None:
+    """Raise ConfigError if a raw-text prompt is a whole chat in the model's template, which reading has not split."""
     if has_chat_template(tokenizer) and template_of(tokenizer).ends_with_answer(text):
-        warn_once(
-            "some prompts end with a finished turn in the model's chat template, so the model reads any answer in them "
-            "as a part of its prompt; give these chats as lists of messages, or end them where the answer begins"
+        raise ConfigError(
+            "the prompt ends with a finished turn in the model's chat template, so the model would read its answer; "
+            "give the chat as a list of messages, or end it where the answer begins"
         )
 
 
@@ -112,7 +111,7 @@ def text_of_record(record: dict, tokenizer) -> str:
     template.warn_of_dropped_text(record["messages"])
     messages, variables = as_served(tokenizer, record["messages"], record.get("chat_template_kwargs"))
     text = template.render(messages, tools_of(record), variables)
-    warn_of_unpassed_columns(record, template, text)
+    check_columns_are_passed(record, template, text)
     return text
 
 

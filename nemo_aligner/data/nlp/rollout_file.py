@@ -121,6 +121,8 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
             record, rollout = read_response(dict(fields), form, may_be_answer=True)
             if rollout["response"] is None and not has_requests():  # so a column `error` is the user's data
                 record, rollout = read_response(fields, form, may_be_answer=True, may_have_failed=False)
+            if not has_reward and _is_marked_as_rejected(form.mapped(dict(fields))):
+                rollout["reward"] = 0.0
         except ValueError as error:
             raise ConfigError(f"{file.place(row)}: {error}") from None
         if rollout["response"] is None:
@@ -155,6 +157,26 @@ def _records(file: RecordFile, form: RecordForm) -> list[dict]:
             "correct the responses or --response-format"
         )
     return list(by_prompt.values())
+
+
+def _is_marked_as_rejected(fields: dict) -> bool:
+    """Return whether a row of thumbs-up and thumbs-down feedback, as KTO takes it, marks its response as bad.
+
+    Raises:
+        ValueError: for a false `label` beside a response, unless the row has the columns of TRL's format.
+    """
+    marks = {key.lower() for key, value in fields.items() if str(value).lower() == "false"}
+    columns = set(map(str.lower, fields))
+    if "kto_tag" in marks or ("label" in marks and "completion" in columns):
+        return True
+    chat = fields.get(chat_column(fields) or "", [])
+    ends_with_answer = "label" in marks and is_valid_chat(chat) and as_chat(chat)[-1]["role"] == "assistant"
+    if ends_with_answer or ("label" in marks and not columns.isdisjoint(RESPONSES)):
+        raise ValueError(
+            "\"label\" is false. If that marks a bad response, pass --columns '{reward: label}'; to train on this "
+            "response anyway, rename the column with --columns '{notes: label}'"
+        )
+    return False
 
 
 def _has_response_column(fields: dict, form: RecordForm) -> bool:

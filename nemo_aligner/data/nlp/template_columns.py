@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.chat.reasoning import REASONING_KEYS
 from nemo_aligner.data.nlp.chats import spelled_out, without_nulls
 from nemo_aligner.data.nlp.columns import VARIABLE_PREFIX
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.template_kwargs import RESERVED
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import warn_once
 
 _BOOLEANS = {"true": True, "false": False}  # as the cells of a table, which a template would both take for true
 
@@ -20,15 +20,17 @@ def mapped_variables(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: _as_variable(value) for name, value in given.items() if _is_set(value)}
 
 
-def warn_of_unpassed_columns(record: Mapping[str, Any], template: Any, text: str) -> None:
-    """Warn of each column of a chat's record that would change its prompt `text` if it were a template variable.
+def check_columns_are_passed(record: Mapping[str, Any], template: Any, text: str) -> None:
+    """Raise ConfigError for a column of a chat's record that would change its prompt `text` as a template variable.
 
     Args:
         template: the model's `ChatTemplate`.
     """
     columns, variables = user_columns(record), record.get("chat_template_kwargs") or {}
     for name in sorted(template.variables & (columns.keys() - RESERVED - variables.keys())):
-        if not _is_set(columns[name]) or _is_within(value := _as_variable(columns[name]), text):
+        value = _as_variable(columns[name])
+        is_reasoning = name in REASONING_KEYS and isinstance(value, str)  # a part of the answer
+        if is_reasoning or not _is_set(columns[name]) or _is_within(value, text):
             continue
         chat, tools = record["messages"], tools_of(record)
         try:
@@ -38,9 +40,10 @@ def warn_of_unpassed_columns(record: Mapping[str, Any], template: Any, text: str
         except ConfigError:
             is_read = True
         if is_read:
-            warn_once(
+            raise ConfigError(
                 f"the model's chat template has a variable {name}, but the column {name!r} does not reach it; to pass "
-                f"it, add this entry to --columns (model.data.columns): '{{{VARIABLE_PREFIX}{name}: {name}}}'"
+                f"it, add this entry to --columns (model.data.columns): '{{{VARIABLE_PREFIX}{name}: {name}}}'; to keep "
+                f"it out of the prompt, add '{{notes: {name}}}'"
             )
 
 

@@ -13,7 +13,6 @@ from nemo_aligner.chat.messages import Call, ThinkTags, as_call, assistant_messa
 from nemo_aligner.data.nlp.chats import is_valid_chat, literal, spelled_out, without_nulls
 from nemo_aligner.data.nlp.columns import parsed
 from nemo_aligner.data.nlp.prompt_forms import chat_column
-from nemo_aligner.log import warn_once
 
 _GLAIVE_ROLES = {"USER": "user", "ASSISTANT": "assistant", "FUNCTION RESPONSE": "tool"}
 _GLAIVE_TURN = re.compile(rf"(?:^|\n)({'|'.join(_GLAIVE_ROLES)}):")
@@ -55,7 +54,7 @@ def with_standard_prompt(fields: dict) -> dict:
     if _are_functions(tools := spelled_out(fields.get("tools"))):
         fields = {**fields, "tools": [_tool(tool) for tool in without_nulls(tools)]}
     elif isinstance(tools, str) and re.match(r"[\[(]\s*\{", tools) and chat_column(fields):
-        warn_once('some rows have "tools" that are no valid list in JSON or Python, so their prompts have no tools')
+        raise ValueError('"tools" is no valid list in JSON or Python; correct it')
     return fields
 
 

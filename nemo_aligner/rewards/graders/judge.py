@@ -43,7 +43,9 @@ class ModelJudge(Grader):
     url: str = Field(description="base URL of an OpenAI-compatible server, such as http://localhost:8000/v1")
     model: str = Field(description="the model's name on that server")
     question: str = Field(_QUESTION, description="the question that the rating answers")
-    key_variable: str = Field("OPENAI_API_KEY", description="environment variable with the API key, if any")
+    key_variable: str | None = Field(
+        None, description="variable with the API key; null: OPENAI_API_KEY for OpenAI or OPENAI_BASE_URL, else none"
+    )
     max_tokens: PositiveInt = Field(1024, description="maximum tokens of the judge's reply, including its reasoning")
     num_requests: PositiveInt = Field(32, description="maximum number of concurrent requests")
     timeout_s: float = Field(120.0, gt=0, description="timeout in seconds for one request")

@@ -85,10 +85,10 @@ class PassesTests(Grader):
 
     @staticmethod
     def check_record(record: Mapping) -> None:
-        """Raise a ValueError if a prompt has no tests that can be run. Warn of tests that check nothing."""
+        """Raise a ValueError if a prompt has no tests that can be run, or tests that check nothing."""
         tests, _ = _read_tests(record["tests"], record.get("entry_point"))
         if isinstance(tests, str) and not _CHECK.search(code_tasks.with_setup(tests, record)):
-            warn_once("some tests have no assert, so any code that runs without an error passes them; add assert")
+            raise ValueError("the tests have no assert, so any code that runs would pass them; add one")
 
     async def __call__(
         self, responses, tests, entry_point=None, prompts=None, records=None, finished=None

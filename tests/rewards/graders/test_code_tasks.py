@@ -90,6 +90,6 @@ def test_comparisons_are_asserted():
         assert rewards({"text": "Write double(x).", "tests": tests}, *responses) == [1, 0], tests
 
 
-def test_tests_that_check_nothing_get_a_warning(log_lines):
-    PassesTests.check_record({"tests": ["print(double(2) == 4)"]})
-    assert len(log_lines) == 1 and "no assert" in log_lines[0]
+def test_tests_that_check_nothing_are_an_error():
+    with pytest.raises(ValueError, match="no assert"):
+        PassesTests.check_record({"tests": ["print(double(2) == 4)"]})

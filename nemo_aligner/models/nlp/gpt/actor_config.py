@@ -8,12 +8,14 @@ from typing import Any
 import torch
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
-from nemo_aligner.models.nlp.gpt.inference_mode import fill_missing_keys
+from nemo_aligner.models.nlp.gpt.inference_mode import fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora_settings import SECTION
 from nemo_aligner.models.settings import LoraSettings
+from nemo_aligner.rewards.private_options import hidden_in
 from nemo_aligner.settings import check_multiple, misspelt, value_at
 
 # What an actor reads only when it is built.
@@ -33,7 +35,19 @@ def fill_defaults(cfg: DictConfig) -> None:
     fill_missing_keys(cfg)
 
 
-def check_before_build(cfg: DictConfig, world_size: int) -> None:
+def prepared(cfg: DictConfig, world_size: int) -> DictConfig:
+    """Complete and check `cfg` in place, and return the actor's own copy, which goes into checkpoints and archives."""
+    fill_defaults(cfg)
+    _check_before_build(cfg, world_size)
+    switch_off_O2_in_float32(cfg)
+    virtual_stages.choose_messages(cfg)
+    own = copy.deepcopy(cfg)
+    for name in own.rs.keys() & {"reward", "rewards"}:
+        own.rs[name] = hidden_in(value_at(cfg.rs, name), f"model.rs.{name}")
+    return own
+
+
+def _check_before_build(cfg: DictConfig, world_size: int) -> None:
     """Raise ConfigError for mistakes that NeMo would ignore, or report in its own terms, with this many processes."""
     if cfg.peft.peft_scheme == "lora":
         LoraSettings.of(cfg.peft.lora_tuning, SECTION)

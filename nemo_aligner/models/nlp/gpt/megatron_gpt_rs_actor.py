@@ -54,7 +54,7 @@ from nemo_aligner.models.nlp.gpt.batch_checks import checked_prompts
 from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
 from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
-from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode, switch_off_O2_in_float32
+from nemo_aligner.models.nlp.gpt.inference_mode import InferenceMode
 from nemo_aligner.models.nlp.gpt.length_strategy import generate_arguments, respond_by_generate
 from nemo_aligner.models.nlp.gpt.lora import adapter_state, sharded_adapters
 from nemo_aligner.models.nlp.gpt.passes import PackedPasses, is_loss_per_micro_batch, vocab_size
@@ -102,10 +102,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def __init__(self, cfg: DictConfig, trainer: Trainer):
         given_lengths = dict(OmegaConf.select(cfg, "rs.length_params") or {})
-        actor_config.fill_defaults(cfg)
-        actor_config.check_before_build(cfg, trainer.world_size)
-        switch_off_O2_in_float32(cfg)
-        virtual_stages.choose_messages(cfg)
+        cfg = actor_config.prepared(cfg, trainer.world_size)
         with virtual_stages.built_without_O2(self, cfg):
             super().__init__(cfg, trainer=trainer)
         settings, training = ModelSettings.view(self.cfg), TrainingSettings.of(cfg.rs.get("training"))

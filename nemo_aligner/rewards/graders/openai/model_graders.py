@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from nemo_aligner.chat.reasoning import text_of, without_reasoning
+from nemo_aligner.endpoints.api_key import OPENAI_KEY, OPENAI_URL
 from nemo_aligner.endpoints.client import ChatClient
 from nemo_aligner.endpoints.options import Option, extra_options
 from nemo_aligner.endpoints.refusals import RequestFailed
@@ -18,7 +19,7 @@ from nemo_aligner.errors import ConfigError, quoted
 from nemo_aligner.rewards.graders.judge_requests import JudgeRequests
 from nemo_aligner.rewards.graders.openai.cases import Case, Grade
 from nemo_aligner.rewards.graders.openai.definitions import LabelModel, ModelDefinition, ScoreModel
-from nemo_aligner.rewards.graders.openai.options import OPENAI_URL, Options
+from nemo_aligner.rewards.graders.openai.options import Options
 from nemo_aligner.rewards.graders.openai.plan import Part
 from nemo_aligner.rewards.graders.openai.templates import MissingVariable, Template
 
@@ -51,9 +52,9 @@ class ModelGrader(Part):
         self.destination = f"{model} at {url}"
         if "@" in urlsplit(url).netloc or urlsplit(url).query:  # it is written to logs
             raise ConfigError("the URL of a model grader must have no credentials or query; set OPENAI_API_KEY instead")
-        if url == OPENAI_URL and not os.environ.get(options.key_variable, "").strip():
+        if url == OPENAI_URL and not os.environ.get(variable := options.key_variable or OPENAI_KEY, "").strip():
             raise ConfigError(
-                f"it asks {model}, but {options.key_variable} is not set; set it, or set OPENAI_BASE_URL to another "
+                f"it asks {model}, but {variable} is not set; set it, or set OPENAI_BASE_URL to another "
                 "server and name its model with --kwargs '{model: NAME}'"
             )
         client = ChatClient(url, model, options.key_variable, options.timeout_s)

@@ -6,9 +6,8 @@ from typing import Any, Literal
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.endpoints.api_key import OPENAI_URL
 from nemo_aligner.settings import Section
-
-OPENAI_URL = "https://api.openai.com/v1"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,7 +22,9 @@ class Options(Section):
 
     url: str | None = Field(None, description="base URL of the server; null: OPENAI_BASE_URL, or OpenAI's")
     model: str | None = Field(None, description="the model to ask, in place of the one that the grader names")
-    key_variable: str = Field("OPENAI_API_KEY", description="environment variable with the API key, if any")
+    key_variable: str | None = Field(
+        None, description="variable with the API key; null: OPENAI_API_KEY for OpenAI or OPENAI_BASE_URL, else none"
+    )
     num_requests: PositiveInt = Field(32, description="maximum number of concurrent requests")
     extra_body: dict[str, Any] = Field({}, description="further fields of each request")
     token_budget: PositiveInt | None = Field(None, description="stop after this many tokens in one process")

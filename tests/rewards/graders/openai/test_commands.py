@@ -73,7 +73,7 @@ def test_generate_keeps_only_valid_answers_and_score_sees_the_same_item(cli, ser
     saved({"grader": multi("a - 1", a=role)})
     cli("score r.jsonl --reward grader.json --response-format", saved(SCHEMA, "schema.json"))
     assert [row["details"]["a"] for row in read("r.jsonl")] == [1, 0]
-    cli("generate r.jsonl --output again.jsonl")  # both have the reward 0
+    cli("generate r.jsonl --output again.jsonl --min-reward 0")  # both have the reward 0
     assert len(read("again.jsonl")) == 1
 
 
@@ -133,6 +133,7 @@ def test_train_never_trains_on_an_invalid_answer(chat_model):
     write("p.jsonl", rows(10))
     saved(job(python("return 1"), SCHEMA))
     flags = "--prompts", "p.jsonl", "--reward", "grader.json", "--max-length", "4", "--train-on-truncated", "-n", "2"
+    flags += ("trainer.rs.max_idle_steps=null",)
     printed = " ".join(in_a_process("train", chat_model, *flags, "--max-steps", "1").split())
     assert "invalid answers 100%" in printed and "Sampling is not constrained" in printed
     assert not any(row["trained_on"] for row in read("runs/rs/rollouts/train_rank0.jsonl"))
