@@ -118,7 +118,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     held_out: null # size of the validation set, sampled at random, if data_prefix is a list of files
     # alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"
     splits_string: null
-    # if data_prefix names each split's files: do not train on the prompts of the validation files
+    # if data_prefix names each split's files: do not train on the validation files' prompts
     skip_validation_prompts: false
     # with data_impl=rollouts, what the validation files hold; jsonl: prompts to sample and score; rollouts: responses,
     # whose loss is measured

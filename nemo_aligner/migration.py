@@ -135,6 +135,22 @@ def upgrade_archive_config(config: dict[str, Any], names: Collection[str], folde
                 config["hf_original"].setdefault("quantization", found.get("quant_method") or "a quantized format")
 
 
+# Data files
+
+
+def sampled_fingerprint(paths: Iterable[str]) -> list[list[int]]:
+    """Return the size and the checksum of each file as 0.14.0 stored them. Up to 4 MB, they equal today's."""
+    fingerprint, piece_bytes = [], 2**16
+    for path in paths:
+        checksum, size = 0, Path(path).stat().st_size
+        with open(path, "rb") as file:
+            for start in range(0, size, max(piece_bytes, size // 64)):
+                file.seek(start)
+                checksum = zlib.crc32(file.read(piece_bytes), checksum)
+        fingerprint.append([size, checksum])
+    return fingerprint
+
+
 # Run folders
 
 

@@ -83,7 +83,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 show(line)
             with owner.working(rules, running):
                 migration.set_aside_scores(saved)
-                journal = Journal(saved, _identity(environment, file, form))
+                journal = _journal(saved, environment, file, form)
                 if next(journal.read(), None) is None and (num_lost := journal.num_discarded()):
                     log.warning(f"{num_lost:,} {DISCARDED} (a changed file does that, too)")
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
@@ -105,7 +105,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                     owner.remove()
                 elif output is None:
                     rewritten = ResponseFile(str(path), form, default_reward=1.0)
-                    _carry_over(journal, Journal(saved, _identity(environment, rewritten, form)))
+                    _carry_over(journal, Journal(saved, _identity(environment, rewritten.records.fingerprint, form)))
     if output is not None:
         show(f"written    {owner.outputs.place_of(output)}")
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
@@ -118,9 +118,16 @@ def _record_of_response(fields: dict[str, Any], form: RecordForm) -> dict[str, A
     return read_response(fields, form, has_copies=False)[0]
 
 
-def _identity(environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> tuple:
+def _journal(path: Path, environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> Journal:
+    """Return the journal of a file's scores, which an earlier release may have begun."""
+    earlier = Journal(path, _identity(environment, migration.sampled_fingerprint(file.records.paths), form))
+    has_scores = next(earlier.read(), None) is not None
+    return earlier if has_scores else Journal(path, _identity(environment, file.records.fingerprint, form))
+
+
+def _identity(environment: SavedEnvironmentReward, fingerprint: list[list[int]], form: RecordForm) -> tuple:
     """Return what saved scores depend on."""
-    parts = environment.identity, file.records.fingerprint, form, form.chat_template_kwargs
+    parts = environment.identity, fingerprint, form, form.chat_template_kwargs
     return parts if form.labelled_column is None else (*parts, form.labelled_column)
 
 

@@ -66,7 +66,7 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     stored = StoredRun(folder.folder, resolution.state, config)
     model_class = model_class_of(subclasses.model)
-    inputs = inputs_of(request, draft, user_code, model_class) if is_first_process() else {}
+    inputs = inputs_of(request, draft, user_code, model_class, folder.earlier_inputs()) if is_first_process() else {}
     if is_first_process():
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported())

@@ -37,7 +37,7 @@ class DataSettings(OpenSection):
         description='alternative to held_out: consecutive train, validation and test shares of each file, as "98,1,1"',
     )
     skip_validation_prompts: bool = Field(
-        False, description="if data_prefix names each split's files: do not train on the prompts of the validation files"
+        False, description="if data_prefix names each split's files: do not train on the validation files' prompts"
     )
     validation_impl: Literal["json", "jsonl", "rollouts", None] = Field(
         None,

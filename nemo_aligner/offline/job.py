@@ -296,7 +296,7 @@ class Job(contextlib.ExitStack):
     def _sampled_with(self, model: str, work: WorkFolder) -> dict[str, object]:
         settings, tools, form = self.settings, self.tools, self.settings.form.identity()
         return {
-            PROMPT_FILE: [file.fingerprint for file in self.prompts.files],
+            PROMPT_FILE: work.fingerprints(self.prompts.files),
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
             **({} if is_endpoint(model) else self._precision_flags(work)),

@@ -59,7 +59,7 @@ def _write(work: WorkFolder, settings: OfflineSettings) -> Path:
         settings.form, labelled_column=saved.get("labelled column"), every_turn=bool(saved.get("every turn"))
     )
     prompts = PromptSet(settings.prompts, form)
-    work.check({PROMPT_FILE: [file.fingerprint for file in prompts.files]})
+    work.check({PROMPT_FILE: work.fingerprints(prompts.files)})
     path = work.path / f"responses_{sum('response' in line for line in work.lines())}.jsonl"
     if not path.exists():  # `score` may have changed it since
         with replacing(path) as file:

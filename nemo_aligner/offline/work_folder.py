@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from nemo_aligner import migration
+from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.device import default_precision
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
@@ -54,6 +55,11 @@ class WorkFolder:
             return {}
         earlier = self.sampled_with()
         return {name: value for name, value in json.loads(json.dumps(settings)).items() if earlier.get(name) != value}
+
+    def fingerprints(self, files: Sequence[PromptFile]) -> list[object]:
+        """Return the value of `PROMPT_FILE` for these files, in the form in which the folder has stored it."""
+        stored = dict(enumerate(self.sampled_with().get(PROMPT_FILE, ()) if self.has_responses else ()))
+        return [file.fingerprint_like(stored.get(number)) for number, file in enumerate(files)]
 
     def check(self, settings: Mapping[str, object]) -> None:
         """Raise ConfigError if the folder has responses that were sampled with other `settings`."""

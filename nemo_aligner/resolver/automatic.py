@@ -322,8 +322,6 @@ def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, li
     return {"train": [*trained], "validation": [*validation], "test": [*trained]}
 
 
-
-
 # Validation
 
 

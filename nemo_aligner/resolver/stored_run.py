@@ -77,14 +77,18 @@ def check_same_model(request: TrainRequest) -> None:
             raise _another_run(folder, key, earlier)
 
 
-def inputs_of(request: TrainRequest, draft: Draft, user_code: UserCode, model_class: ModelClass) -> dict[str, object]:
-    """Return fingerprints of a run's data files and of the user's code, keyed by phrases such as "the file PATH"."""
+def inputs_of(
+    request: TrainRequest, draft: Draft, user_code: UserCode, model_class: ModelClass, earlier: Mapping[str, object]
+) -> dict[str, object]:
+    """Return fingerprints of a run's data files and of the user's code, keyed by phrases such as "the file PATH".
+
+    They can be compared with the `earlier` ones that the run has stored.
+    """
     data, scoring = draft.settings.model.data, Scoring.of(draft.values)
     sources = user_code.reward_sources(scoring).values()
-    inputs: dict[str, object] = {
-        f"the file {path}": RecordFile(path, data.encoding, data.delimiter).fingerprint
-        for path in (*request.data.trained, *request.data.validation)
-    }
+    paths = (*request.data.trained, *request.data.validation)
+    files = {f"the file {path}": RecordFile(path, data.encoding, data.delimiter) for path in paths}
+    inputs: dict[str, object] = {name: file.fingerprint_like(earlier.get(name)) for name, file in files.items()}
     functions = {f"the code of {short_name(x.target)}": user_code.function(x).signature for x in sources if x.target}
     inputs |= {name: function.code_digest for name, function in functions.items()}
     revisions = {name: [function.revision] for name, function in functions.items() if function.revision}

@@ -47,8 +47,6 @@ def test_a_lora_run_names_what_it_skips_and_how_to_export_it(invoke, tiny_nemo):
         assert result.exit_code == 2 and "only LoRA adapters; give the run's folder my run," in result.output
 
 
-
-
 def test_a_repeated_mapping_is_an_error(invoke):  # noqa: F811
     result = invoke("train", "--columns", "{messages: text}", "--columns={answer: code}", "--help")
     assert result.exit_code == 2 and "--columns is repeated" in result.output

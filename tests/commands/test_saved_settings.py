@@ -69,6 +69,6 @@ def test_the_wandb_name_follows_the_folder(dry_run, tiny_nemo, monkeypatch):  # 
 @pytest.mark.slow
 def test_sft_that_validates_on_its_own_file_is_repeated_from_its_yaml(dry_run, tiny_nemo):  # noqa: F811
     data = "--rollouts", "prompts.jsonl", "--validation", "prompts.jsonl", "--reward", "mine.py:length"
-    first, text = dry_run(tiny_nemo, *data)
+    first, text = dry_run(tiny_nemo, *data, "model.data.skip_validation_prompts=False")
     Path("run.yaml").write_text(text)
     assert dry_run("--config", "run.yaml")[0] == first

@@ -33,7 +33,7 @@ def spoiled(responses):
 """
 TEMPLATE = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}"
 COMMANDS = {
-    "train": ("--run run --batch-size 2 --max-steps 1 --train-on-truncated", "run/rollouts/*_rank0.jsonl"),
+    "train": ("--run run --batch-size 2 --max-steps 1 trainer.rs.max_idle_steps=null", "run/rollouts/*_rank0.jsonl"),
     "generate": ("--output out.jsonl", "out.jsonl"),
 }
 

@@ -129,3 +129,19 @@ def test_a_package_from_pip_install_target_is_not_the_users(tmp_path):
     (tmp_path / "installed-1.dist-info").mkdir()
     (tmp_path / "installed-1.dist-info/RECORD").write_text("installed.py,,\n")
     assert [is_users_file(str(tmp_path / name)) for name in ("installed.py", "mine.py")] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("int(x)\n try: int(y)\n except: return 0", "try:\n  int(x)\n  int(y)\n except: return 0"),
+        ("return close(x, y, rel_tol=0.1)", "return close(x, y, abs_tol=0.1)"),
+    ],
+    ids=["a line moves into a try", "a keyword is renamed"],
+)
+def test_an_edit_that_keeps_the_instructions_counts(before, after):
+    def fingerprint(body):
+        exec(f"def reward(x, y):\n {body}", names := {"__name__": "__main__"})
+        return Reach.of(names["reward"]).fingerprint
+
+    assert fingerprint(before) == fingerprint(before) != fingerprint(after)

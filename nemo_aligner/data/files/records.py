@@ -10,6 +10,7 @@ from nemo_aligner.data.files.formats import open_records
 from nemo_aligner.data.files.sources import find_files
 from nemo_aligner.data.files.versions import FileVersion, status
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.migration import sampled_fingerprint
 from nemo_aligner.terminal import counting
 
 CHECKED_BYTES = 32 * 2**20
@@ -93,6 +94,16 @@ class RecordFile(Sequence):
     def fingerprint(self) -> list[list[int]]:
         """Size and checksum of each file, which tell a later process whether it has changed."""
         return [version.fingerprint for version, _ in self._files]
+
+    @property
+    def paths(self) -> list[str]:
+        """The files, in the order of `fingerprint`."""
+        return [version.path for version, _ in self._files]
+
+    def fingerprint_like(self, stored: object) -> list[list[int]]:
+        """Return the fingerprint in a form that equals a `stored` one, of any release, if the files are unchanged."""
+        sampled = sampled_fingerprint(self.paths)
+        return sampled if stored == sampled else self.fingerprint
 
     def class_names(self, column: str) -> dict[str, tuple[str, ...]]:
         """Return the names of a ClassLabel column, by the path of each table that has them."""

@@ -12,7 +12,7 @@ class FileVersion:
 
     Attributes:
         status: size in bytes, modification time in ns, inode
-        checksum: of all of a small file, and of pieces of a larger one
+        checksum: the CRC-32 of the whole file
     """
 
     def __init__(self, path: str):
@@ -45,10 +45,8 @@ def status(file: str | int) -> tuple[int, int, int]:
     return found.st_size, found.st_mtime_ns, found.st_ino
 
 
-def _checksum(file: BinaryIO, num_pieces: int = 64, piece_bytes: int = 2**16) -> int:
-    """Return a checksum of pieces spread over a file; they cover all of it up to 4 MB."""
-    checksum, size = 0, file.seek(0, os.SEEK_END)
-    for start in range(0, size, max(piece_bytes, size // num_pieces)):
-        file.seek(start)
-        checksum = zlib.crc32(file.read(piece_bytes), checksum)
+def _checksum(file: BinaryIO) -> int:
+    checksum = 0
+    while block := file.read(2**20):
+        checksum = zlib.crc32(block, checksum)
     return checksum

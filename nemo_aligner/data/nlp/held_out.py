@@ -252,12 +252,13 @@ class KeptPrompts:
         }
         if not held_out:
             return whole
-        versions = {file.path: file.fingerprint for of_split in files.values() for file in of_split}
+        by_path = {file.path: file for of_split in files.values() for file in of_split}
         if not self._has_begun:
+            versions = {path: file.fingerprint for path, file in by_path.items()}
             self._write({key: whole[name][number] for key, (name, number) in held_out.items()}, prompt, versions)
             return whole
         before = json.loads((self._folder / _VERSIONS).read_text())
-        changed = [path for path in versions if versions[path] != before.get(path)]
+        changed = [path for path in by_path if by_path[path].fingerprint_like(before.get(path)) != before.get(path)]
         if not changed:
             return whole
         log.warning(

@@ -93,6 +93,10 @@ class PromptFile:
     def fingerprint(self) -> list[list[int]]:
         return self._records.fingerprint
 
+    def fingerprint_like(self, stored: object) -> list[list[int]]:
+        """Return the fingerprint to compare with a `stored` one; see `RecordFile.fingerprint_like`."""
+        return self._records.fingerprint_like(stored)
+
     @property
     def is_small(self) -> bool:
         return self._records.is_small
