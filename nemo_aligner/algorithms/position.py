@@ -33,6 +33,7 @@ class Position:
         step: RS steps done.
         rs_optimization_step: optimizer steps done, including those skipped because there was nothing to train on.
         consumed_samples: prompts consumed by the whole job.
+        is_untrained: no step of the run has changed a weight, as far as its checkpoint shows.
         is_limited_by_time: whether `max_steps` is an estimate of the steps that fit in `trainer.rs.max_minutes`.
     """
 
@@ -40,6 +41,7 @@ class Position:
         self.cfg, self.train_dataloader, self.run_timer = cfg, train_dataloader, run_timer
         self.num_sft_steps = num_sft_steps
         self.step = self.rs_optimization_step = self.consumed_samples = 0
+        self.is_untrained = True
         self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
         self.is_time_up = self._is_warm_up_cut_short = self.is_limited_by_time = False
         self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size
@@ -145,7 +147,9 @@ class Position:
         return step_name(self.step, self.num_sft_steps, self.max_steps).ljust(10)
 
     def state_dict(self) -> dict[str, int]:
-        return {name: getattr(self, name) for name in COUNTERS}
+        counters = {name: getattr(self, name) for name in COUNTERS}
+        is_idle = self.is_untrained and self.loop_settings.max_idle_steps
+        return {**counters, "is_untrained": True} if is_idle else counters
 
     def load_state_dict(self, state_dict: dict) -> None:
         """Restore the counters and the data loader's position from a checkpoint. All ranks must pass the same counters.
@@ -163,6 +167,7 @@ class Position:
         if not torch.equal(own, first):
             raise ValueError(f"the counters {keys} of this rank, {own.tolist()}, differ from rank 0's {first.tolist()}")
         self.step, _, self.rs_optimization_step = own.tolist()
+        self.is_untrained = self.step == 0 or bool(state_dict.get("is_untrained"))
         sampler, num_per_step = self.train_dataloader.batch_sampler, self.num_prompts_per_step
         self.consumed_samples, num_skipped = data_position(state_dict, sampler.total_samples, num_per_step)
         sampler.consumed_samples = self.consumed_samples

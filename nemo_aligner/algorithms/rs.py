@@ -206,7 +206,7 @@ class RSTrainer(Position):
                 self.step += 1
                 self._fit_time_budget(self.step - first_step, time.monotonic() - started_at)
                 self.monitor.show_step(self.step, self.max_steps, loss)
-                start.check_has_trained(self.has_updated, self.step - first_step)
+                start.check_has_trained()
                 self.rollout_phase.estimate = None  # the progress line now estimates from whole steps
                 validates, saves, is_train_end = self.what_is_due()
                 if validates:
@@ -434,6 +434,7 @@ class RSTrainer(Position):
             name = step_name(self.step + 1, self.num_sft_steps)
             warn_of_empty_batches(name, trained_rows, self.cfg.model_gbs, self.acceptance is not None)
         self.has_updated = self.has_updated or any(trained_rows)
+        self.is_untrained &= not self.has_updated
         with self.timer("optimizer"):
             self.model.finish_training()
             self.optimizer.zero_grad()

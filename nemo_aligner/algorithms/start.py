@@ -79,15 +79,15 @@ class Start:
                 f"{named('trainer.rs.max_epochs')}, or give another folder ({run_folder_setting()})"
             )
 
-    def check_has_trained(self, has_updated: bool | None, num_steps: int) -> None:
-        """Raise CommandFailed if a run that began with this launch has changed no weight in its `num_steps` steps.
+    def check_has_trained(self) -> None:
+        """Raise CommandFailed if the run has not changed any weight yet.
 
         It may go on until `trainer.rs.max_idle_steps` or its last step, whose checkpoint would make it a finished run.
         """
         position, limit = self.position, self.position.loop_settings.max_idle_steps
-        if limit and not has_updated and position.step == num_steps >= min(limit, position.max_steps):
+        if limit and position.is_untrained and position.step >= min(limit, position.max_steps):
             cause = self.monitor.selection.cause or "no token was in the loss"
-            raise CommandFailed(f"{counted(num_steps, 'step')} trained on nothing, so there is no model: {cause}")
+            raise CommandFailed(f"{counted(position.step, 'step')} trained on nothing, so there is no model: {cause}")
 
     def max_tokens_left(self, num_per_prompt: int, num_per_validation: int) -> int:
         """Return how many tokens a replica samples in the rest of the run if every response reaches the length limit.

@@ -95,6 +95,8 @@ def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts:
     report_failures(num_failed, tally.num_prompts, "prompts", retry)
     problem = f"got no response, as {sibling(output, 'failed')} lists; shorten or remove those rows"
     check_coverage(num_failed + tally.outcomes["left out"], tally.num_prompts, problem)
+    if settings.rewards.sources:
+        check_coverage(tally.num_without_reward, tally.num_prompts, "got no reward; correct the reward, or those rows")
     report_displaced(outputs)
 
 

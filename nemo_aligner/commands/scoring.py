@@ -21,7 +21,7 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log
-from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
+from nemo_aligner.offline.failures import SCORING_FAILED, check_coverage, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, without_unlabelled
 from nemo_aligner.offline.rescoring import FileCheck, scored
@@ -97,6 +97,7 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 count = counted(len(file) - survey.num_null, "response")
                 show(f"{count}: {survey.means(journal, environment.columns)}{skipped}")
                 failed_grades = FailedGrades()
+                num_unscored = survey.num_unscored(journal)
                 for scores in _saved_scores(journal):
                     failed_grades.add(scores.get("details", {}))
                 for _, warning in failed_grades.warnings():
@@ -111,6 +112,8 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
     if (mapped := dict(form.columns).get("reward", "reward")) != "reward":
         show(f"the rewards are in `reward`, and `{mapped}` is unchanged; leave it out of --columns")
     report_failures(num_failed, len(file), "responses", "their reward is null, and the same command retries only these")
+    problem = "got no reward, so the mean covers only the others; correct the reward, or remove those rows"
+    check_coverage(num_unscored, len(file), problem, "responses")
     report_displaced(owner.outputs)
 
 
@@ -189,6 +192,11 @@ class _Survey:
             parts = (key for key in fields if self._is_sampled and key.startswith(PART_PREFIX) and key != COLUMN)
             outdated = [*parts, *(fields.keys() & {details})]
             yield fields, outdated, {details if key == "details" else key: value for key, value in scores.items()}
+
+    def num_unscored(self, journal: Journal) -> int:
+        """Return how many rows have a response but no reward."""
+        rows = zip(self._prompts, _saved_scores(journal), strict=True)
+        return sum(prompt is not None and pd.isna(scores.get("reward")) for prompt, scores in rows)
 
     def means(self, journal: Journal, names: list[str]) -> str:
         """The mean of each reward over the prompts, with its standard error. Unscored responses are left out."""

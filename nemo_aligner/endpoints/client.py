@@ -161,7 +161,7 @@ class ChatClient:
     def _key_problem(self, error: Exception) -> str:
         said = one_line(self._redacted(str(error)))
         if not self._key_variable:
-            return f"the server needs an API key; name the variable that holds it with {self._key_setting} ({said})"
+            return f"{self._key_setting} must name the variable with the API key that the server needs ({said})"
         state = "holds one that it rejects" if self._key else "is not set"
         setting = f"{self._key_setting}={self._key_variable}"
         return f"{setting}: the server needs an API key, and this variable {state} ({said})"

@@ -93,6 +93,11 @@ class Tally:
         self.outcomes[outcome] += 1
 
     @property
+    def num_without_reward(self) -> int:
+        """The number of prompts of which no response has a reward."""
+        return self.num_prompts - len(self._means)
+
+    @property
     def outcomes_in_words(self) -> str:
         shown = [name for name in OUTCOMES if name in _ALWAYS_SHOWN or self.outcomes[name]]
         return (

@@ -58,10 +58,10 @@ def plain_reason(reason: str) -> str:
     return reason.removeprefix(SAMPLING_FAILED).removeprefix(_OF_REWARD).replace("are left out: they are ", "", 1)
 
 
-def check_coverage(num_missing: int, total: int, problem: str) -> None:
-    """Raise RewardError if more than 1 % of `total` prompts are missing in a result; `problem` follows their count."""
+def check_coverage(num_missing: int, total: int, problem: str, unit: str = "prompts") -> None:
+    """Raise RewardError if more than 1 % of `total` items are missing in a result; `problem` follows their count."""
     if num_missing > TOLERATED_SHARE * total:
-        raise RewardError(f"{num_missing:,} of {total:,} prompts {problem}")
+        raise RewardError(f"{num_missing:,} of {total:,} {unit} {problem}")
 
 
 def report_failures(num_failed: int, total: int, unit: str, retry: str) -> None:

@@ -30,7 +30,7 @@ from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
-from nemo_aligner.data.nlp.rollout_file import RolloutFile
+from nemo_aligner.data.nlp.rollout_file import RolloutFile, has_rewards
 from nemo_aligner.device import lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
@@ -306,7 +306,8 @@ def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
     rewards = {each["reward"] for prompt in prompts for each in prompt["rollouts"] if SCHEMA_ERROR not in each}
     if 0 in rewards and are_binary(rewards):
         yield Choice("model.rs.accept.at_least", 1.0, "among rewards of 0 and 1, 0 is a failure")
-    elif len(rewards) == 1 and most > 1:
+    is_scored = any(has_rewards(_form(draft).open(path), _form(draft)) for path in data.trained)
+    if most > 1 and (not is_scored or (len(rewards) == 1 and 0 not in rewards)):
         yield Choice("model.rs.top_n_rollouts", most, "no reward ranks the responses to a prompt")
     yield Choice(_SAMPLES, max(most, model.rs.top_n_rollouts), "the most that a prompt has in the file")
     yield from _for_steps(num_trained, draft, data.updates or 1, bool(data.updates))

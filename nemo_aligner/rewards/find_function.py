@@ -18,7 +18,6 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from nemo_aligner import migration
-from nemo_aligner.caller import current_caller
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.package_info import __package_name__
 from nemo_aligner.rewards.reach import Reach, is_users_file
@@ -138,12 +137,10 @@ def digest_of_files(source: Source, function: Callable) -> str | None:
 
 
 def revision_of(source: Source, code: Any, has_schema: bool = False) -> Revision | None:
-    """Return the `Revision` of the user's function or class, if a Python program has started this job.
+    """Return the `Revision` of the user's function or class.
 
     An installed function has none. With `has_schema`, as for a tool, docstrings and annotations count too.
     """
-    if current_caller() is None:
-        return None
     reach = reach_of_pickle(source) if source.content and not has_schema else Reach.of(code, has_schema)
     module = sys.modules.get(source.target.rpartition(".")[0])  # of a dotted name
     named = files_of_target(source) if module is None else [Path(str(getattr(module, "__file__", None)))]

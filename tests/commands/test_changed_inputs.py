@@ -20,7 +20,8 @@ def test_a_finished_run_refuses_a_corrected_grader_and_edited_files(invoke, tiny
         original = Path(name).read_text()
         Path(name).write_text(original.replace(old, new))
         result = invoke(*command, 1)
-        assert result.exit_code == 2 and f"{subject} has changed, but run holds a finished run" in result.output
+        assert result.exit_code == 2 and f"{subject} has changed, " in result.output
+        assert "but run holds a finished run" in result.output
         Path(name).write_text(original)
     assert "nothing is left to train" in invoke(*command, 1).output
     Path("mine.py").write_text(original.replace(old, new))

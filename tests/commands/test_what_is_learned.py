@@ -9,6 +9,16 @@ from tests.support.files import read, write
 
 SAMPLED = ("--prompts", "prompts.jsonl", "--max-length", 2, "--run", "run")
 QUESTION = [{"role": "user", "content": "1 + 1?"}]
+STOPS_IN_STEP_2 = """
+import os, pathlib, signal
+def f(responses):
+    log, job = pathlib.Path("run/rollouts/train_rank0.jsonl"), pathlib.Path("job")
+    if job.exists() and log.exists() and log.stat().st_size:
+        pid = int(job.read_text())
+        job.unlink()
+        os.kill(pid, signal.SIGTERM)
+    return [0.0] * len(responses)
+"""
 
 
 def trained(key):
@@ -63,3 +73,40 @@ def test_validation_prompts_are_not_trained_on(invoke, tiny_nemo):  # noqa: F811
     flags = "--rollouts rows.jsonl --validation measured.jsonl --run run --batch-size 2"
     assert "2 prompts that duplicate a validation prompt" in in_a_process("train", tiny_nemo, *flags.split())
     assert sorted(trained("prompt")) == ["fox 0", "fox 2", "fox 3", "fox 5"]
+
+
+@pytest.mark.slow
+def test_idle_steps_count_across_launches(invoke, tiny_nemo):  # noqa: F811
+    Path("never.py").write_text(STOPS_IN_STEP_2)
+    command = "train", tiny_nemo, *SAMPLED, "--reward", "never.py:f", "--batch-size", 2, "--output", "out"
+    stopped = start_command(*command)
+    Path("job").write_text(str(stopped.pid))
+    assert "step 1/" in "".join(stopped.communicate()) and stopped.returncode == 143
+    resumed = start_command(*command)
+    assert "error: 5 steps trained on nothing" in "".join(resumed.communicate())
+    assert resumed.returncode == 1 and not Path("out").exists()
+
+
+@pytest.mark.slow
+def test_feedback_keeps_all_good_rows_and_a_label_of_0_needs_a_meaning(invoke, tiny_nemo):  # noqa: F811
+    rows = [{"prompt": f"fox {n}", "completion": text, "label": text != "c"} for n in range(2) for text in "cba"]
+    write("numbers.jsonl", [{**row, "label": int(row["label"])} for row in rows])
+    assert "{reward: label}" in invoke("train", tiny_nemo, "--rollouts", "numbers.jsonl").output
+    write("rows.jsonl", rows)
+    in_a_process("train", tiny_nemo, "--rollouts", "rows.jsonl", "--run", "run")
+    assert sorted(trained("response")) == [*"aabb"]
+
+
+@pytest.mark.slow
+def test_a_comment_does_not_change_the_reward_of_a_finished_run(invoke, tiny_nemo):  # noqa: F811
+    command = "train", tiny_nemo, *SAMPLED, "--reward", "mine.py:length", "--max-steps", 1, "--train-on-truncated"
+    in_a_process(*command)
+    Path("mine.py").write_text("# A comment.\n" + Path("mine.py").read_text())
+    assert "has changed" not in in_a_process(*command)
+
+
+def test_a_mean_over_some_rows_is_a_failure(invoke):  # noqa: F811
+    Path("some.py").write_text("def f(responses):\n    return [None if x == '3' else 1.0 for x in responses]\n")
+    write("rows.jsonl", [{"question": f"{n}?", "response": str(n)} for n in range(10)])
+    result = invoke("score", "rows.jsonl", "--reward", "some.py:f")
+    assert result.exit_code == 1 and "1 of 10 responses got no reward" in result.output

@@ -68,6 +68,12 @@ def test_validation_prompts_do_not_count_as_training_prompts(chosen, impl):
         chosen(Data(["train.jsonl"], ["train.jsonl"]), f"model.data.data_impl={impl}")
 
 
+def test_a_question_is_recognized_as_raw_text_and_as_a_chat(chosen):
+    Path("chats.jsonl").write_text('{"question": "train 3", "answer": "b"}\n')
+    cfg = chosen(Data(["train.jsonl"], ["chats.jsonl"]))
+    assert count_split_prompts(cfg.model.data, 1) == (39, 1)
+
+
 def test_responses_to_learn_from_can_be_measured_on_prompts(chosen):
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"]), "model.data.data_impl=rollouts")
     assert count_split_prompts(cfg.model.data, 1) == (40, 11) and cfg.trainer.rs.val_check_interval == 10

@@ -129,7 +129,15 @@ def is_among(file: Sequence[dict], others: Iterable[Sequence[dict]]) -> np.ndarr
 def _digests_as_read(file: Sequence[dict]) -> np.ndarray:
     """Return digests that include the run's template variables, which a file of responses cannot leave out."""
     records = file.read(range(len(file))) if isinstance(file, PromptFile) else file
-    return _digests(counting(records, "looking for validation prompts", len(file)), 0, None)
+    return _digests(map(_as_text, counting(records, "looking for validation prompts", len(file))), 0, None)
+
+
+def _as_text(record: dict) -> dict:
+    """Return a chat of one message as raw text, because two files may give the same question in these two forms."""
+    messages = record.get("messages") or ()
+    if len(messages) != 1:
+        return record
+    return {key: value for key, value in record.items() if key != "messages"} | {"text": messages[0]["content"]}
 
 
 def _digests(records: Iterable[dict], seed: int, system_prompt: str | None) -> np.ndarray:

@@ -163,17 +163,20 @@ def _is_marked_as_rejected(fields: dict) -> bool:
     """Return whether a row of thumbs-up and thumbs-down feedback, as KTO takes it, marks its response as bad.
 
     Raises:
-        ValueError: for a false `label` beside a response, unless the row has the columns of TRL's format.
+        ValueError: for a false `label` beside a response, unless the row has the columns of TRL's format, and for a
+            `label` of 0 in that format, which may also be a class.
     """
     marks = {key.lower() for key, value in fields.items() if str(value).lower() == "false"}
+    zeros = {key.lower() for key, value in fields.items() if str(value) in ("0", "0.0")}
     columns = set(map(str.lower, fields))
-    if "kto_tag" in marks or ("label" in marks and "completion" in columns):
+    if "kto_tag" in marks | zeros or ("label" in marks and "completion" in columns):
         return True
     chat = fields.get(chat_column(fields) or "", [])
     ends_with_answer = "label" in marks and is_valid_chat(chat) and as_chat(chat)[-1]["role"] == "assistant"
-    if ends_with_answer or ("label" in marks and not columns.isdisjoint(RESPONSES)):
+    is_beside_response = "label" in marks and not columns.isdisjoint(RESPONSES)
+    if ends_with_answer or is_beside_response or ("label" in zeros and "completion" in columns):
         raise ValueError(
-            "\"label\" is false. If that marks a bad response, pass --columns '{reward: label}'; to train on this "
+            "\"label\" is false or 0. If that marks a bad response, pass --columns '{reward: label}'; to train on this "
             "response anyway, rename the column with --columns '{notes: label}'"
         )
     return False

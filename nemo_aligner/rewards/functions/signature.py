@@ -19,7 +19,7 @@ class Signature:
     Attributes:
         identity: the function's target and constant arguments, as text.
         code_digest: identifies the contents of its files, or the version of a built-in grader.
-        revision: of a user's function, in a job that a Python program has started.
+        revision: of a user's function.
         passes_messages: `completions` and the `prompts` of chats are plain lists of messages, as in TRL.
         sees: the value of --reward-sees, or else the declared view.
         declared: the view that the function's `reward_sees` declares, if it has that attribute.
