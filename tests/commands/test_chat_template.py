@@ -108,7 +108,7 @@ def test_a_value_of_any_type_gets_one_line(invoke, flag, value, advice, command)
     "command",
     [
         "train model --reward mine.py:length --dry-run --prompts",
-        "train model --reward mine.py:length --dry-run --prompts prompts.jsonl --validation",
+        "train model --reward mine.py:length --dry-run --prompts others.jsonl --validation",
         "train model --dry-run --rollouts",
         "evaluate model --reward mine.py:length --prompts",
     ],
@@ -122,6 +122,7 @@ def test_a_refused_row_is_named_before_the_model_loads(invoke, model, command, r
     rows = questions(2000)
     rows[row]["messages"] = messages
     write("chats.jsonl", rows)
+    write("others.jsonl", [{"messages": [user(f"other {n}")]} for n in range(4)])
     result = invoke(*command.split(), "chats.jsonl")
     assert result.exit_code == 2 and f"chats.jsonl, line {row + 1}: the model's chat template refuses" in result.stderr
 

@@ -32,6 +32,7 @@ for command in (
     ["score", "responses.jsonl", "--reward", "nemo_aligner.rewards.graders.texts.ExactMatch"],
     ["evaluate", "model.nemo", *prompts, *few, "--reward", "rewards.py:length"],
     ["train", "model.nemo", *prompts, "--reward", "rewards.py:length", "--run", "run", "--output", "trained",
+     "--train-on-truncated",
      "trainer.rs.max_steps=1", "model.rs.num_rollouts_per_prompt=2", "model.rs.length_params.max_length=4"],
 ):
     print(command, flush=True)

@@ -83,6 +83,7 @@ class Command:
 
         claim.Claim.accept = accept_and_tell
         training._train, train._write_folder = _train, _write_folder
+        train.mention_precision = lambda export, trained, rounding: None  # the stand-in has no real config.json
         training.create_trainer = lambda cfg, key: SimpleNamespace(tracked_settings={})
         training.join_started_processes = training.check_room = lambda argument: None
         training.check_chat_template = lambda model, records, form: None
@@ -130,7 +131,7 @@ def _train(config, for_nemo, trainer, user_code, supervisor, hosts, disk):
     settings = {**of_trainer, **tracked_settings(cfg.model, None, 16), **trainer.tracked_settings}
     weights = json.loads((folder / f"step={first_step}-last/metadata.json").read_text()) if first_step else []
     for step in range(first_step + 1, cfg.trainer.rs.max_steps + 1):
-        weights.append([settings[key] for key in RECIPE])
+        weights.append([OmegaConf.select(cfg, key) for key in RECIPE])
         counters = {"step": step, "consumed_samples": 2 * step, "epoch": 0, "rs_optimization_step": step}
         common = io.BytesIO()
         torch.save({"rs_trainer": counters, "rs_settings": settings, "rs_version": "", "optimizer_states": []}, common)
