@@ -66,11 +66,13 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     stored = StoredRun(folder.folder, resolution.state, config)
     model_class = model_class_of(subclasses.model)
-    inputs = inputs_of(request, draft, user_code, model_class, folder.earlier_inputs()) if is_first_process() else {}
+    inputs: dict[str, object] = {}
     if is_first_process():
+        earlier_inputs = folder.earlier_inputs()
+        inputs = inputs_of(request, draft, user_code, model_class, earlier_inputs)
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported())
-        stored.check_inputs(folder.earlier_inputs(), inputs)
+        stored.check_inputs(earlier_inputs, inputs)
         if folder.output is not None and not folder.export_options.with_prompt:
             warn_of_removal(folder.output)
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model

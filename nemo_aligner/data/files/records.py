@@ -102,6 +102,8 @@ class RecordFile(Sequence):
 
     def fingerprint_like(self, stored: object) -> list[list[int]]:
         """Return the fingerprint in a form that equals a `stored` one, of any release, if the files are unchanged."""
+        if stored in (None, self.fingerprint):
+            return self.fingerprint
         sampled = sampled_fingerprint(self.paths)
         return sampled if stored == sampled else self.fingerprint
 

@@ -166,8 +166,9 @@ def _is_marked_as_rejected(fields: dict) -> bool:
         ValueError: for a false `label` beside a response, unless the row has the columns of TRL's format, and for a
             `label` of 0 in that format, which may also be a class.
     """
-    marks = {key.lower() for key, value in fields.items() if str(value).lower() == "false"}
-    zeros = {key.lower() for key, value in fields.items() if str(value) in ("0", "0.0")}
+    cells = [(key.lower(), str(value).lower()) for key, value in fields.items() if key.lower() in ("label", "kto_tag")]
+    marks = {column for column, text in cells if text == "false"}
+    zeros = {column for column, text in cells if text in ("0", "0.0")}
     columns = set(map(str.lower, fields))
     if "kto_tag" in marks | zeros or ("label" in marks and "completion" in columns):
         return True
