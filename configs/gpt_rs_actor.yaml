@@ -135,6 +135,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     # true: SFT learns the name of each row's label, not its number; null: true with the grader label, or if --labels
     # gives names to numbers
     sft_on_labels: null
+    # example turns and text around the user's message, as JSON text; null: megatron-rs train takes those that the
+    # starting model carries
+    added_prompt: null
     # an assistant turn's header, the markup after it and its end token, at which whole chats in raw text are split;
     # null: megatron-rs train takes them from the model's template if the data has such chats
     answer_marks: null

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import note, note_once, warn_once
 from nemo_aligner.stored_files import FORMAT_KEY, SETTINGS_FORMAT, check_format, read_numbered_record
 
 # Settings with which 0.14.0 and earlier releases imitated older ones.
@@ -62,10 +62,10 @@ def upgraded_settings(stored: Mapping[str, Any], checkpoint: Path) -> dict[str, 
     return implicit | {key: value for key, value in settings.items() if not _is_retired(key, value)}
 
 
-def warn_of_other_rules(stored: Mapping[str, Any]) -> None:
-    """Warn if the run whose checkpoint has the `stored` settings has read or scored its rows by other rules so far."""
+def mention_other_rules(stored: Mapping[str, Any]) -> None:
+    """Log a note if the run whose checkpoint has the `stored` settings has read or scored its rows by other rules."""
     if FORMAT_KEY not in stored and stored.get(_TARGETS, True):
-        warn_once(
+        note_once(
             "this run began with version 0.7.0 or earlier; any further step reads rows, builds SFT targets and calls "
             "rewards by today's rules. If a reward must see the reasoning, give --reward-sees full; to add an "
             "environment's get_reward, give --environment-weight 1"
@@ -229,11 +229,15 @@ def has_read_rows_otherwise(rules: Path) -> bool:
     return number == 0 or bool(stored.get("legacy_reading"))
 
 
-def is_caused_by_upgrade(job: Path, changed: Collection[str]) -> bool:
-    """Return whether an upgrade alone can explain that these settings differ from those in the job.json `job`."""
+def is_caused_by_upgrade(job: Path, changed: Collection[str], carried: Collection[str]) -> bool:
+    """Return whether an upgrade alone can explain that these settings differ from those in the job.json `job`.
+
+    `carried` names the settings that the job's models bring, which earlier releases did not apply.
+    """
+    of_models = {"--end" if name == "end_strings" else name.replace("_", " ") for name in carried}
     return (
         bool(changed)
-        and {*changed} <= _FOUND_BY_A_JOB
+        and {*changed} <= _FOUND_BY_A_JOB | of_models
         and read_numbered_record(job, SETTINGS_FORMAT)[0] < SETTINGS_FORMAT
     )
 
@@ -246,4 +250,4 @@ def set_aside_scores(path: Path) -> None:
         if file.read(1) in (b"", b"{"):
             return
     kept = path.rename(path.with_name(f"{path.name.lstrip('.')}.0.4.0"))
-    log.warning(f"the rewards that version 0.4.0 has saved are now in {kept}; scoring again by today's rules")
+    note(f"the rewards that version 0.4.0 has saved are now in {kept}; scoring again by today's rules")

@@ -17,7 +17,7 @@ import huggingface_hub.constants
 import pytest
 
 from nemo_aligner.launch.fast_imports import long_lived_objects, owning_the_process
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import NOTE, log, note_once, warn_once
 
 pytest.register_assert_rewrite("tests.support")  # its checks show their values when they fail
 
@@ -183,6 +183,16 @@ def log_lines(monkeypatch):
 
     warn_once.cache_clear()
     monkeypatch.setattr(log, "_log", note)
+    return lines
+
+
+@pytest.fixture
+def note_lines(monkeypatch):
+    """Our log messages at the level NOTE, including log-once messages that were already logged earlier."""
+    lines = []
+    note_once.cache_clear()
+    monkeypatch.setattr(log, "log", lambda level, message, **_: lines.append(message))
+    monkeypatch.setattr(log, "handle", lambda record: lines.append(record.msg) if record.levelno == NOTE else None)
     return lines
 
 

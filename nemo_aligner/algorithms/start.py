@@ -11,10 +11,12 @@ from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.recovery import Recovery
 from nemo_aligner.algorithms.validation import Validator
 from nemo_aligner.checkpoint.in_flight import checkpoints_of
+from nemo_aligner.distributed.agreement import from_first_process
 from nemo_aligner.errors import CommandFailed
 from nemo_aligner.flag_names import named, run_folder_setting
 from nemo_aligner.log import note
 from nemo_aligner.monitoring.monitor import Monitor
+from nemo_aligner.report.earlier_scores import first_comparable_step
 from nemo_aligner.report.run_files import VALIDATIONS
 from nemo_aligner.words import counted
 
@@ -56,17 +58,18 @@ class Start:
 
         A new run validates its starting model, if that is configured. A resumed run catches up on what its previous
         launch left undone after the last step: a validation and the checkpoint that follows it, or the final model
-        archive.
+        archive. If its reward has changed, it validates and ranks its current model, with which later ones compare.
         """
         position, step, loop = self.position, self.position.step, self.position.loop_settings
         is_validation_pending = step > 0 and any(self.recovery.unscored.is_pending(x, step) for x in VALIDATIONS)
         self.monitor.resume(step, repeats_validation=step == 0 or is_validation_pending)
         has_stopped = not is_validation_pending and self.validator.stop_if_good()
         self.validator.timer.start()
-        if is_validation_pending:
+        lacks_baseline = self._lacks_baseline()
+        if is_validation_pending or lacks_baseline:
             self.validator.run(run_validation)
             _, saves, is_train_end = position.what_is_due()
-            if saves:
+            if saves or lacks_baseline:
                 self.save(self.monitor.report.measured(), is_train_end)
             self.monitor.report.end_step(step)
         elif step > 0 and step >= position.max_steps:
@@ -78,6 +81,13 @@ class Start:
                 f"{position.step_in_words()} nothing left to train; raise {named('trainer.rs.max_steps')} or "
                 f"{named('trainer.rs.max_epochs')}, or give another folder ({run_folder_setting()})"
             )
+
+    def _lacks_baseline(self) -> bool:
+        """Return whether the run's scores were set aside at this step, and it has no new one yet. Collective."""
+        folder, position = self.monitor.rollout_log.folder, self.position
+        if folder is None or self.monitor.held_out.validations or position.loop_settings.val_check_interval <= 0:
+            return False
+        return 0 < position.step == from_first_process(lambda: first_comparable_step(folder.parent))
 
     def check_has_trained(self) -> None:
         """Raise CommandFailed if the run has not changed any weight yet.

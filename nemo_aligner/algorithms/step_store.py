@@ -16,7 +16,7 @@ from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.errors import ConfigError, PromptError, RewardError, one_line
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import log, note, note_once
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rollout import Prompt, Rollout
@@ -90,7 +90,7 @@ class UnscoredRollouts:
             if number >= max_rollouts:
                 continue
             if not (answered := list(filter(saved.answers, by_index[index]))):
-                log.warning(f"unscored rollouts of step {step} answer other prompts; generating new rollouts")
+                note(f"unscored rollouts of step {step} answer other prompts; generating new rollouts")
                 return []
             found += [(saved, prompt) for prompt in answered]
         return [saved.restore(prompt, self._environment) for saved, prompt in found]
@@ -105,7 +105,7 @@ class UnscoredRollouts:
         for path in self.folder.glob("unscored_*_step*_rank*.*"):
             found = re.fullmatch(r"unscored_\w+_step(\d+)_rank\d+", path.stem)
             if found is not None and int(found[1]) > step:
-                log.warning(f"{path} is from later weights than this run has, which resumes at step {step}: deleted")
+                note(f"{path} is from later weights than this run has, which resumes at step {step}: deleted")
                 path.unlink(missing_ok=True)
 
     def remove(self, split: str, step: int) -> None:
@@ -165,12 +165,12 @@ class UnscoredRollouts:
         if step > 0:  # the weights are those of a checkpoint
             changed = [name for name in changed if not name.endswith("restore_from_path")]
         if changed and changed != ["reward"]:
-            log.warning(f"{path} was made with another {' and '.join(changed)}; generating new rollouts")
+            note(f"{path} was made with another {' and '.join(changed)}; generating new rollouts")
             return {}
         if len(usable) < len(saved):
-            warn_once("the environments of some saved episodes cannot be restored; sampling those episodes again")
+            note_once("the environments of some saved episodes cannot be restored; sampling those episodes again")
         if changed:
-            log.warning(f"{path}: the reward has changed since; all of its rollouts are scored again")
+            note(f"{path}: the reward has changed since; all of its rollouts are scored again")
             return {key: replace(each, scores=None) for key, each in usable.items()}
         log.info(f"resuming with {len(usable)} rollouts from {path}")
         return usable

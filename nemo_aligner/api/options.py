@@ -9,6 +9,7 @@ class _Model(TypedDict, total=False):
     base_model: str | os.PathLike[str] | None
     expert_lora_layout: Literal["rank_major", "grouped_by_expert"] | None
     chat_template: str | os.PathLike[str] | None
+    plain_prompt: bool | None
     rounding: Literal["stochastic", "nearest"] | None
 
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from nemo_aligner.chat.response_format import instruction_for, with_instruction
 from nemo_aligner.errors import ConfigError, quoted
-from nemo_aligner.log import warn_once
 from nemo_aligner.words import counted
 
 # Keys of an archive's config: the prompt of the run that wrote it, and the prompt that the chat template of its source
@@ -18,10 +17,7 @@ SWITCH = "plain_prompt"  # the template variable that turns the addition off
 PINNED = ("enable_thinking", "date_string")
 SYSTEM, EXAMPLES = "a system message", "example turns"  # keys of `SharedPrompt.parts`
 RAW_TEXT, TOOLS = "raw text in place of a chat", "tools"  # keys of `SharedPrompt.obstacles`
-STARTS_PLAIN = (
-    "the model was exported with --with-prompt, but training starts from its plain chat template; the earlier prompt "
-    "is used only as far as your data and flags repeat it"
-)
+PARTIAL_WORDING = "a wording that only some rows have"  # another such key
 _MOST_SHOWN = 60  # characters of a user's text in a terminal line
 
 
@@ -98,12 +94,17 @@ class SharedPrompt:
             parts["variables of the chat template"] = json.dumps(self.variables, ensure_ascii=False, default=str)
         return parts
 
-    def needs_in_words(self) -> Iterator[str]:
+    def needs(self, added: "SharedPrompt | None" = None) -> dict[str, str]:
+        """Return the name and details of each part that a client must send, if a chat template has `added` others."""
+        needs = {**self.parts(), **self.obstacles, **self.remarks}
+        return {name: detail for name, detail in needs.items() if added is None or added.parts().get(name) != detail}
+
+    def needs_in_words(self, added: "SharedPrompt | None" = None) -> Iterator[str]:
         """Yield a line for each thing that a client must send besides its message to match the prompts of training.
 
         Examples are the system message, example turns and tools.
         """
-        yield from (f"{name}: {detail}" for name, detail in {**self.parts(), **self.obstacles, **self.remarks}.items())
+        yield from (f"{name}: {detail}" for name, detail in self.needs(added).items())
 
     def added_to(self, messages: Sequence[dict], variables: Mapping[str, Any]) -> tuple[list[dict], dict[str, Any]]:
         """Return a client's messages and chat template variables with this prompt from training added to them.
@@ -127,16 +128,5 @@ class SharedPrompt:
             if not (text.startswith(self.before) and text.endswith(self.after)):
                 turns[first] = {**turns[first], "content": self.before + text + self.after}
         chat = [*([] if system is None else [{"role": "system", "content": system}]), *self.examples, *turns]
-        for name in (name for name in PINNED if name in variables and variables[name] != self.variables.get(name)):
-            warn_once(f"the model's chat template fixes {name} as in training; to set it, also set {SWITCH}: true")
         own = {name: value for name, value in variables.items() if name not in PINNED}
         return with_instruction(chat, self.schema) if self.schema else chat, {**self.variables, **own}
-
-
-def as_served(tokenizer: Any, messages: Sequence[dict], variables: Mapping | None) -> tuple[Sequence[dict], Any]:
-    """Return the messages and chat template variables with the prompt that a --with-prompt export adds to them.
-
-    That prompt is the tokenizer's attribute `added_prompt`. Unless a command has set it, both are returned unchanged.
-    """
-    prompt = getattr(tokenizer, ADDED_PROMPT, None)
-    return (messages, variables) if prompt is None else prompt.added_to(messages, variables or {})

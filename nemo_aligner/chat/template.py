@@ -40,7 +40,7 @@ from nemo_aligner.chat.reasoning import (
 )
 from nemo_aligner.chat.tokens import added_tokens, as_plain_text, control_tokens, end_tokens
 from nemo_aligner.errors import ConfigError, quoted
-from nemo_aligner.log import warn_once
+from nemo_aligner.log import note_once, warn_once
 
 MARK, _OTHER_MARK = "mark7315", "mark2946"
 QUESTION = {"role": "user", "content": "question7315"}
@@ -482,7 +482,7 @@ class ChatTemplate:
     def _without_refused_system(self, messages: Sequence[dict]) -> Sequence[dict]:
         if [message["role"] for message in messages[:2]] != ["system", "user"] or self.accepts_system:
             return messages
-        warn_once("the chat template has no system role, so system messages are put before the first user message")
+        note_once("the chat template has no system role, so system messages are put before the first user message")
         system, user, *others = messages
         return [{**user, "content": f"{system['content']}\n\n{user['content']}"}, *others]
 

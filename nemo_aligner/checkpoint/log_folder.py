@@ -28,6 +28,7 @@ _LOGS = (
 )  # fmt: skip
 # The subfolder that holds the metrics during a start, so that the next start finds them after a kill.
 HELD_METRICS = ".metrics"
+EARLIER_SCORES = "earlier_scores"  # see `report/earlier_scores.py`
 
 
 @contextlib.contextmanager
@@ -117,7 +118,7 @@ def set_aside(log_dir: Path, checkpoints: Path, moved: Path) -> None:
     """
     _release_metrics(log_dir, moved)
     _move([*log_dir.glob(REPORT)], moved)  # a resumed run rewrites it instead, with all that it has shown
-    for folder in (log_dir / "rollouts", log_dir / "profile"):
+    for folder in (log_dir / "rollouts", log_dir / "profile", log_dir / EARLIER_SCORES):
         if folder.exists():
             moved.mkdir(exist_ok=True)
             folder.rename(moved / folder.name)

@@ -54,7 +54,7 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: i
         ConfigError: naming what is missing or damaged.
         OSError: if the archive cannot be written.
     """
-    config = _config_of(checkpoint)
+    config = config_of(checkpoint)
     check_files(checkpoint)
     OmegaConf.update(config, _STEP, read_counters(checkpoint)["step"], force_add=True)
     OmegaConf.update(config, RUN_STEP, run_step, force_add=True)
@@ -74,7 +74,8 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: i
         partial.replace(archive)
 
 
-def _config_of(checkpoint: Path) -> DictConfig:
+def config_of(checkpoint: Path) -> DictConfig:
+    """Return the model config in a training checkpoint. Raises ConfigError if it is damaged or has none."""
     with damage_named(checkpoint):
         common = read_common_state(checkpoint / COMMON_STATE_FNAME)
     config = (common.get("hyper_parameters") or {}).get("cfg")

@@ -21,14 +21,14 @@ from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.into_original import export_into_original
 from nemo_aligner.convert.export.model_card import mention_card
 from nemo_aligner.convert.export.modelfile import mention_modelfile
-from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
+from nemo_aligner.convert.export.options import DEFAULT_EXPORT, ExportOptions
 from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.convert.export.precision import mention_precision
 from nemo_aligner.convert.export.prompt import mention_usage
 from nemo_aligner.convert.export.sampling import mention_sampling
-from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
+from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.hf_weights.model_paths import is_archive, is_checkpoint, is_run
+from nemo_aligner.hf_weights.model_paths import is_archive, is_checkpoint, is_run, origin_of
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.chat_template import starting_tokenizer, write_with_template
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
@@ -36,7 +36,7 @@ from nemo_aligner.loading.origin import origin_in_words
 from nemo_aligner.loading.pretrained import as_archive, locate
 from nemo_aligner.loading.pretrained_config import stored_config
 from nemo_aligner.loading.trained import base_and_adapters
-from nemo_aligner.log import log, note
+from nemo_aligner.log import note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.precision import chosen_rounding, is_bf16
 from nemo_aligner.settings import value_at
@@ -55,7 +55,7 @@ class Conversion:
     lora: Path | None
     original: Path | None
     options: ModelOptions = NO_OPTIONS
-    export: ExportOptions = PLAIN_EXPORT
+    export: ExportOptions = DEFAULT_EXPORT
 
 
 @exit_on_config_error()
@@ -67,7 +67,8 @@ def convert(job: Conversion, target: Path) -> None:
         ("--lora", job.lora),
         ("--original", job.original),
         ("--all-stop-strings", job.export.all_stop_strings),
-        ("--with-prompt", job.export.with_prompt),
+        ("--with-prompt", job.export.prompt_parts == "all"),
+        ("--plain-prompt", job.export.prompt_parts == "none"),
     ):
         if value and not is_export:
             raise ConfigError(f"{flag} has no effect on a conversion to {target}; leave it out")
@@ -97,9 +98,9 @@ def _import(job: Conversion, target: Path) -> None:
         if options.chat_template is None:
             raise ConfigError(f"{source} is in Megatron's format already; to export it, give a folder as the target")
         with as_archive(source, options) as archive:
-            shutil.copyfile(archive, target)
             if is_bf16(job.precision) and not is_bf16(stored_config(archive).get("precision")):
-                log.warning(f"--precision bf16 has no effect on a copy of {source}; export it to a folder for bf16")
+                raise ConfigError(f"--precision bf16 has no effect on a copy of {source}; for bf16, export a folder")
+            shutil.copyfile(archive, target)
         return
     for line in origin_in_words(source, options):
         note(line)
@@ -139,11 +140,11 @@ def _export(job: Conversion, target: Path) -> Any:
         elif original is not None:
             export_into_original(archive, target, original, lora, **options)
         elif are_adapters:
-            export_adapters(archive, target, job.precision or "32", job.export.with_prompt)
+            export_adapters(archive, target, job.precision or "32", job.export.prompt_parts)
         else:
             nemo_to_hf.export(archive, target, job.precision, lora, job.tokenizer, **options)
             nemo_to_hf.mention_omitted(stored_config(archive))
-        mention_usage(trained := stored_config(lora or archive), job.export.with_prompt)
+        mention_usage(trained := stored_config(lora or archive), job.export.prompt_parts)
         mention_card(target)
         mention_modelfile(target)
     return trained if original is not None or not are_adapters else None

@@ -20,6 +20,7 @@ import torch
 from nemo_aligner.configuration.combinations import has_package
 from nemo_aligner.configuration.command_line import configuration, exit_on_config_error
 from nemo_aligner.configuration.draft import Choice, Draft
+from nemo_aligner.configuration.flags import TRAINING_LENGTH
 from nemo_aligner.device import lacks_bf16, triton_problem
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import node_and_local_rank
@@ -35,7 +36,7 @@ from nemo_aligner.memory.model_size import cache_sizes
 from nemo_aligner.memory.plan import plan_in_words, plan_training, training_problem
 from nemo_aligner.memory.sizing import SCHEME, Sizing
 from nemo_aligner.offline.layout import parallel_sizes
-from nemo_aligner.offline.settings import Resources, Sampling
+from nemo_aligner.offline.settings import Resources
 from nemo_aligner.optim.host_buffer import host_memory
 from nemo_aligner.optim.settings import APEX
 from nemo_aligner.package_info import __version__
@@ -142,7 +143,7 @@ def report_on_model(model: str | Path, options: ModelOptions = NO_OPTIONS) -> li
 
 def _sampling(config: Mapping) -> str:
     try:
-        sizes = parallel_sizes(config, Resources(), Sampling.max_length)
+        sizes = parallel_sizes(config, Resources(), TRAINING_LENGTH)
     except ConfigError as error:
         return f"does not fit: {error}"
     return "fits" if sizes == (1, 1) else "fits with TP={}, PP={}".format(*sizes)

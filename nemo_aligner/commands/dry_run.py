@@ -11,6 +11,8 @@ from typing import Any
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
+from collections.abc import Iterable
+
 import torch
 from rich.console import Console
 
@@ -20,6 +22,7 @@ from nemo_aligner.commands.train import check_can_export, check_responses
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.draft import Draft
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.prompt import usage_in_words
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.data.nlp.builders import build_dataset_generic
@@ -63,10 +66,13 @@ _LONGEST_TEXT = 2000  # characters
 
 
 @exit_on_config_error()
-def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = False, output: Path | None = None) -> None:
+def dry_run(
+    request: TrainRequest, user_code: UserCode, parts: PromptParts, output: Path | None, carried: Iterable[str]
+) -> None:
     """Check a training request, and print what the run would do.
 
     On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments.
+    `carried` are the lines on what the starting model carries.
     """
     show_only_notes()
     is_terminal = sys.stdout.isatty()
@@ -89,15 +95,14 @@ def dry_run(request: TrainRequest, user_code: UserCode, with_prompt: bool = Fals
         lines = _summary(request, draft, config, example, answer)
     else:
         lines = _comments(request, draft, config, example, answer)
-    for line in chain(origin_in_words(request.model, request.options), lines):
+    for line in chain(origin_in_words(request.model, request.options), carried, lines):
         write(line)
     check_user_code(config, user_code, str(model))
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools, config.scoring.schema)
     reasons = may_reason(tokenizer, example.text)
     for line in chain(label_lines(config, reasons), reward_lines(reasons, most_responses(config, _num_steps(config)))):
         write(line)
-    prompt = checked_prompt(config, model, with_prompt)
-    for line in usage_in_words(prompt, with_prompt):
+    for line in usage_in_words(*checked_prompt(config, model, parts, output)):
         write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)

@@ -58,6 +58,7 @@ from nemo_aligner.words import counted
 
 _OF_READING = (
     "columns", "system_prompt", "chat_template_kwargs", "response_format", "encoding", "delimiter", "every_turn",
+    "added_prompt",
 )  # fmt: skip
 _OF_SAMPLING = ("max_length", "end_strings", "temperature", "use_greedy", "top_p")  # which may change the rewards
 
@@ -91,7 +92,8 @@ def evaluate(
             rules = JobRules.read(owner.folder)
         results = EvaluationFolder(folder, owner, named)
         known = owner.folder if output is not None or is_first_process() else None
-        with Job(settings, list(sampled.values()), rules, known) as job, contextlib.ExitStack() as stack:
+        works = {given: known and results.work_of(name) for name, given in sampled.items()}
+        with Job(settings, works, rules, known) as job, contextlib.ExitStack() as stack:
             results.notes = _notes(replace(settings, rewards=job.rewards.settings), bool(sampled))
             if threshold != PASSES:
                 results.notes = {**results.notes, THRESHOLD: threshold}
@@ -109,15 +111,15 @@ def evaluate(
             with job.all_ranks():
                 results.folder = from_first_process(lambda: results.checked(job, sampled))
                 stack.enter_context(owner.working(rules, job.rewards))
-                tallies = [_sample(job, name, results) for name in local]
+                tallies = {name: _sample(job, name, results) for name in local}
             if not is_first_process():
                 return
             for name in (name for name in named if name not in local):
                 if name in kept:
                     kept[name].score(results.file(name), owner.outputs)
                 else:
-                    tallies.append(_sample(job, name, results))
-            worst = max(tallies, key=lambda tally: tally.outcomes["failed"], default=Tally())
+                    tallies[name] = _sample(job, name, results)
+            worst = max(tallies.values(), key=lambda tally: tally.outcomes["failed"], default=Tally())
             if not owner.outputs.displaced:  # or the report would be of someone else's file
                 tables = read_evaluation(folder)
                 with owner.outputs.writing(folder / PAGE) as staged:
@@ -129,7 +131,8 @@ def evaluate(
                 results.remove_work(sampled)
     retry = f"the same command with --output {folder} retries only these"
     report_failures(worst.outcomes["failed"], worst.num_prompts, "prompts", retry)
-    for tally in tallies:
+    for name, tally in tallies.items():
+        tally.check_default_length(name)
         problem = "lack a response or a reward, so the scores cover only the others; correct or remove those rows"
         check_coverage(tally.num_incomplete, tally.num_prompts, problem)
     for responses in kept.values():
@@ -200,7 +203,7 @@ class _KeptResponses:
         if not counts:
             raise ConfigError(
                 f"{path} has no response to any of the prompts; give those that it answers as --prompts, with "
-                "--every-turn if it was sampled with that flag"
+                "the flags that it was sampled with, such as --system-prompt, --plain-prompt or --every-turn"
             )
         self._avoid_own_references(job, is_alone)
         self._num_answered = len(counts)
@@ -288,7 +291,14 @@ def _form_of_responses(path: Path, form: RecordForm) -> RecordForm:
     columns, first = dict(form.columns), next(iter(RecordFile(str(path), form.encoding, form.delimiter)), {})
     if "answer" in columns and not any(has(first, each) for each in paths_in(first, columns["answer"])):
         del columns["answer"]
-    return replace(form, system_prompt=None, columns=tuple(columns.items()), labelled_column=None, every_turn=False)
+    return replace(
+        form,
+        system_prompt=None,
+        added_prompt="",
+        columns=tuple(columns.items()),
+        labelled_column=None,
+        every_turn=False,
+    )
 
 
 def _content(record: dict) -> str:

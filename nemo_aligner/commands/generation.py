@@ -49,7 +49,7 @@ def generate(model: str, settings: OfflineSettings, output: Path) -> None:
         rules = JobRules.read(folder)
         for path in dict.fromkeys([rollouts, output, sibling(output, "failed")]):
             owner.claim_output(path)
-        with Job(settings, [model], rules, folder) as job, contextlib.ExitStack() as stack:
+        with Job(settings, {model: folder}, rules, folder) as job, contextlib.ExitStack() as stack:
             with job.all_ranks():
                 from_first_process(lambda: job.check(model, folder))
                 stack.enter_context(owner.working(rules, job.rewards))
@@ -93,6 +93,7 @@ def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts:
         owner.remove()
     retry = f"the same command retries only these, as long as {owner.folder} is kept"
     report_failures(num_failed, tally.num_prompts, "prompts", retry)
+    tally.check_default_length("the model")
     problem = f"got no response, as {sibling(output, 'failed')} lists; shorten or remove those rows"
     check_coverage(num_failed + tally.outcomes["left out"], tally.num_prompts, problem)
     if settings.rewards.sources:

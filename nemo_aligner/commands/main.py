@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 from urllib.parse import urlsplit
 
 import typer
@@ -14,13 +14,16 @@ from nemo_aligner.commands.flag_options import as_bad_parameter, given_names, wi
 from nemo_aligner.commands.help import Command, Group
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.flags import DECLARED, FUNCTION, REWARD_SEES, Flags, spelled, spellings
-from nemo_aligner.convert.export.options import ExportOptions
+from nemo_aligner.convert.export.options import ExportOptions, is_folder_output, prompt_parts_of
 from nemo_aligner.flag_names import naming_flags
 from nemo_aligner.launch.fast_imports import freezing_imports, long_lived_objects, owning_the_process
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.log import log
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.graders.openai.job_file import is_grader_file
+
+if TYPE_CHECKING:
+    from nemo_aligner.offline.settings import OfflineSettings
 
 _MODEL = "A Hugging Face model or PEFT adapter, by name or folder, a GGUF file, a .nemo archive or a run's folder"
 _ENDPOINT = "an OpenAI-compatible endpoint, as http://host:8000/v1 or URL#model-name"
@@ -125,6 +128,7 @@ def _check_and_train(
     from nemo_aligner.hf_weights.model_paths import is_run
     from nemo_aligner.launch.launcher import check_unused_nodes
     from nemo_aligner.launch.meeting import meet_hosts
+    from nemo_aligner.loading.carried_settings import carried_in_words
     from nemo_aligner.loading.pretrained import (
         before_long_preparation,
         check_model_for_run,
@@ -132,16 +136,17 @@ def _check_and_train(
         preparing_for_run,
     )
     from nemo_aligner.resolver.answer_marks import choose_answer_marks
+    from nemo_aligner.resolver.carried import choose_carried
     from nemo_aligner.resolver.labels import choose_labels
     from nemo_aligner.resolver.train_request import run_folder, train_request
     from nemo_aligner.run.first_checks import check_files_and_rewards
     from nemo_aligner.run.user_code import UserCode
     from nemo_aligner.storage.claim import explaining_a_full_disk
     from nemo_aligner.storage.run_folder import RunFolder
-    from nemo_aligner.terminal import waiting
+    from nemo_aligner.terminal import show, waiting
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
-        if flags.with_prompt and (output is None or output.suffix == ".nemo"):
+        if flags.with_prompt and not is_folder_output(output):
             raise ConfigError("--with-prompt applies to an export; give a folder as --output, or leave out the flag")
         if not flags.dry_run:
             check_unused_nodes(is_training=True)
@@ -151,13 +156,17 @@ def _check_and_train(
         if is_run(beside) and beside.resolve() != run.resolve():
             log.warning(f"{flags.config} names the run {run}; to use {beside}, pass --run {beside}")
         check_model_for_run(model, run)
-        export = ExportOptions(all_stop_strings=flags.all_stop_strings, with_prompt=flags.with_prompt)
+        parts = prompt_parts_of(flags.with_prompt, flags.plain_prompt)
+        export = ExportOptions(all_stop_strings=flags.all_stop_strings, prompt_parts=parts)
         folder = None if flags.dry_run else stack.enter_context(RunFolder(run, output, export))
         user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, overrides, run)
         check_options_for_run(model, run, request.options)
         data = request.data
         with waiting("checking the data and the reward"):
+            carried = [*carried_in_words(choose_carried(request, flags))]
+            for line in () if flags.dry_run else carried:
+                show(line)
             choose_answer_marks(request)
             choose_labels(request, user_code)
             check_files_and_rewards(request.draft, user_code, data.trained, data.validation, data.sft_epochs > 0)
@@ -165,7 +174,7 @@ def _check_and_train(
             with _starting():
                 from nemo_aligner.commands.dry_run import dry_run
 
-            return dry_run(request, user_code, flags.with_prompt, output)
+            return dry_run(request, user_code, parts, output, carried)
         if (config := before_long_preparation(model, request.folder, request.options)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
@@ -237,7 +246,7 @@ def generate(
         raise typer.BadParameter(f"{spellings(name)[0]} does not apply to a file of responses, as nothing is sampled")
     with exit_on_config_error():
         settings = generate_settings(flags, is_file)
-    _prepare_sources([model], flags)
+    settings = _for_models(settings, [model], flags)
     with _starting():
         from nemo_aligner.commands import generation
 
@@ -278,7 +287,7 @@ def evaluate(
     with exit_on_config_error():
         settings = evaluate_settings(flags, samples=not all(map(is_data_file, models)))
         threshold = passing_reward(settings.rewards, min_reward)
-    _prepare_sources(models, flags)
+    settings = _for_models(settings, models, flags)
     with _starting():
         from nemo_aligner.commands import evaluation
 
@@ -411,6 +420,8 @@ def convert(
     """Convert a model to Megatron's format, or back to Hugging Face's."""
     for flag in sorted(given_names(context) & {"precision", "tokenizer"}) if original else ():
         raise typer.BadParameter(f"--original keeps the original's precision and tokenizer; leave out --{flag}")
+    if flags.with_prompt and flags.plain_prompt:
+        raise typer.BadParameter("--with-prompt and --plain-prompt contradict each other; give one of them")
     model, of_tokenizer = _fetch(source), _fetch_tokenizer(tokenizer) if tokenizer else None
     options, base = _checked_options([model], flags), _fetch(original) if original else None
     with _starting():
@@ -418,7 +429,7 @@ def convert(
         from nemo_aligner.precision import chosen_rounding
 
     precision, rounding = "32" if precision == "float32" else precision, chosen_rounding(flags.rounding)
-    export = ExportOptions(all_stop_strings=flags.all_stop_strings, rounding=rounding, with_prompt=flags.with_prompt)
+    export = ExportOptions(flags.all_stop_strings, rounding, prompt_parts_of(flags.with_prompt, flags.plain_prompt))
     convert(Conversion(model, precision, of_tokenizer, lora, base, options, export), target)
 
 
@@ -535,10 +546,12 @@ def _checked_options(models: Sequence[str | Path], flags: Flags) -> ModelOptions
     return options
 
 
-def _prepare_sources(models: list[str], flags: Flags) -> None:
-    """Check URLs, the names of models and their options, before the slow imports."""
+def _for_models(settings: "OfflineSettings", models: list[str], flags: Flags) -> "OfflineSettings":
+    """Check URLs, the names of models and their options, and return the settings with what the models carry."""
+    from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.data.files.sources import is_data_file
     from nemo_aligner.offline.settings import is_endpoint
+    from nemo_aligner.resolver.carried import with_carried
 
     for model in models:
         if is_endpoint(model):
@@ -550,3 +563,5 @@ def _prepare_sources(models: list[str], flags: Flags) -> None:
     for name in () if local else sorted(flags.given & {"precision", "rounding"}):
         raise typer.BadParameter(f"--{name} applies only to a model that is loaded here, not to a server or a file")
     _checked_options(local, flags)
+    with exit_on_config_error():
+        return with_carried(settings, flags, local)

@@ -19,8 +19,8 @@ from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
-from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import log
+from nemo_aligner.errors import ConfigError, RewardError
+from nemo_aligner.log import log, note
 from nemo_aligner.offline.failures import SCORING_FAILED, check_coverage, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, without_unlabelled
@@ -85,8 +85,10 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
                 migration.set_aside_scores(saved)
                 journal = _journal(saved, environment, file, form)
                 if next(journal.read(), None) is None and (num_lost := journal.num_discarded()):
-                    log.warning(f"{num_lost:,} {DISCARDED} (a changed file does that, too)")
+                    note(f"{num_lost:,} {DISCARDED} (a changed file does that, too)")
                 num_failed = _score_remaining(file, running, environment, journal, survey.to_retry(journal))
+                if output is None:
+                    survey.check_keeps_rewards(journal)
                 with owner.outputs.writing(target) as staged:
                     write(staged, survey.updates(journal, form))
                     if output is None:
@@ -149,6 +151,7 @@ class _Survey:
     def __init__(self, file: ResponseFile, check: FileCheck, is_vote: bool):
         self._file, self.check, self._is_vote, self.num_null = file, check, is_vote, 0
         self._prompts: list[int | None] = []  # a hash for each row that has a response
+        self._has_reward = bytearray()  # for each row, whether the file has a reward for it
         self._is_sampled, self._has_details, self._has_our_details = True, False, False
 
     def records(self) -> Iterator[tuple[str, dict]]:
@@ -157,6 +160,7 @@ class _Survey:
             self.check.add(row)
             is_null = row.response["response"] is None
             self.num_null += is_null
+            self._has_reward.append(row.fields.get("reward") not in (None, ""))
             self._prompts.append(None if is_null else int.from_bytes(text_digest(row.conversation)[:6], "big"))
             self._is_sampled &= record_of_line(row.fields) is not None
             self._has_details |= "details" in row.fields
@@ -174,6 +178,16 @@ class _Survey:
         prompts = self._prompts[: len(has_failed)]
         reopened = set(itertools.compress(prompts, has_failed))
         return bytes(prompt in reopened for prompt in prompts)
+
+    def check_keeps_rewards(self, journal: Journal) -> None:
+        """Raise RewardError if scoring has failed on rows whose earlier rewards a rewritten file would lose."""
+        details = (scores.get("details", {}) for scores in itertools.compress(_saved_scores(journal), self._has_reward))
+        if reasons := [each[SCORING_FAILED] for each in details if SCORING_FAILED in each]:
+            raise RewardError(
+                f"{self._file.records.source} is unchanged, as {counted(len(reasons), 'response')} would lose a "
+                f"reward: the reward function {reasons[0]}. The same command retries only those; --output writes a "
+                "new file"
+            )
 
     def updates(self, journal: Journal, form: RecordForm) -> Iterator[tuple[dict, list[str], dict]]:
         """Yield each original row, the keys to remove from it, and the score fields to add.

@@ -24,8 +24,9 @@ from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.model_card import mention_card
 from nemo_aligner.convert.export.modelfile import mention_modelfile
+from nemo_aligner.convert.export.options import PromptParts, is_folder_output
 from nemo_aligner.convert.export.precision import mention_precision
-from nemo_aligner.convert.export.prompt import check_prompt, mention_usage, prompt_to_add, warn_of_removal
+from nemo_aligner.convert.export.prompt import check_prompt, fitted_to, mention_usage, prompt_to_add, warn_of_removal
 from nemo_aligner.errors import PAUSED, CommandFailed, ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.quiet_terminal import show_only_notes
@@ -39,7 +40,7 @@ from nemo_aligner.precision import PRECISION, is_bf16
 from nemo_aligner.resolver.learning_rate import rate_in_words
 from nemo_aligner.resolver.model_class import model_class_of
 from nemo_aligner.resolver.resolve import Resolution, resolve
-from nemo_aligner.resolver.stored_run import StoredRun, check_same_model, inputs_of
+from nemo_aligner.resolver.stored_run import StoredRun, changes_scores, check_same_model, inputs_of
 from nemo_aligner.resolver.train_request import TrainRequest
 from nemo_aligner.run.template_check import check_targets
 from nemo_aligner.run.training import Supervisor, run
@@ -66,30 +67,34 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     stored = StoredRun(folder.folder, resolution.state, config)
     model_class = model_class_of(subclasses.model)
-    inputs: dict[str, object] = {}
+    inputs, has_other_scores = dict[str, object](), False
     if is_first_process():
         earlier_inputs = folder.earlier_inputs()
         inputs = inputs_of(request, draft, user_code, model_class, earlier_inputs)
         check_responses(request, draft, archive)
         stored.check(request, writes_output=lambda: not folder.is_exported())
-        stored.check_inputs(earlier_inputs, inputs)
-        if folder.output is not None and not folder.export_options.with_prompt:
-            warn_of_removal(folder.output)
+        has_other_scores = changes_scores(stored.check_inputs(earlier_inputs, inputs), request)
+        if folder.output is not None and (parts := folder.export_options.prompt_parts) != "all":
+            warn_of_removal(folder.output, prompt_to_add(config.model, parts))
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
     if not stored.has_work_left and is_current(folder.archive, wants_best or stored.validations().is_last_worse()):
         trained = load_checkpoint_model_config(str(folder.archive))
-        if (prompt := prompt_to_add(trained, folder.export_options.with_prompt)) is not None:
-            check_prompt(prompt, load_tokenizer(archive))
+        if (prompt := prompt_to_add(trained, folder.export_options.prompt_parts)) is not None and is_folder_output(
+            folder.output
+        ):
+            tokenizer = load_tokenizer(archive)
+            check_prompt(fitted_to(prompt, tokenizer), tokenizer)
         folder.accept()
         folder.weights_saved(stored.step)
         stored.tell_finished(folder.archive, is_exported=folder.output is not None)
-        mention_usage(trained, folder.export_options.with_prompt)
+        mention_usage(trained, folder.export_options.prompt_parts)
         _hand_over(folder, stored, draft, archive)
         return
     check_can_export(config, folder.output)
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
         _check_replacement(folder.archive, stored, settings)
     start = _Start(folder, stored, resolution, inputs)
+    start.has_other_scores = has_other_scores
     start.trainer_class, start.model_class = subclasses.trainer, model_class.value
     torch.multiprocessing.set_start_method("spawn", force=True)
     with ending_command(), exit_on_config_error():
@@ -116,8 +121,8 @@ class _Start(Supervisor):
         return self.folder.output
 
     @property
-    def with_prompt(self) -> bool:
-        return self.folder.export_options.with_prompt
+    def prompt_parts(self) -> PromptParts:
+        return self.folder.export_options.prompt_parts
 
     @property
     def rate_reason(self) -> str:
@@ -130,7 +135,8 @@ class _Start(Supervisor):
     def started(self, rules: dict[str, object]) -> Iterator[None]:
         text = self.resolution.saved_file(rules, keeps_length=not self.stored.has_work_left)
         with failing("repeat the command"):
-            self.folder.begin(text, self.inputs, self.stored.step)
+            # With another reward, the step that is resumed gets a new checkpoint, which belongs to this launch.
+            self.folder.begin(text, self.inputs, self.stored.step, saves_again=self.has_other_scores)
             show(f"settings   {self.folder.settings_file} (reuse it with --config)")
             yield
 

@@ -2,6 +2,7 @@
 
 import inspect
 import os
+import re
 from collections.abc import Mapping
 
 import torch
@@ -21,6 +22,7 @@ from nemo_aligner.checkpoint.resuming import read_run_state
 from nemo_aligner.configuration.combinations import check_combinations
 from nemo_aligner.configuration.settings import MachineSettings, RunSettings, check_settings
 from nemo_aligner.data.nlp.data_files import check_prompt_files, count_split_prompts
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.launch.launcher import is_slurm_task, started_layout
@@ -56,6 +58,7 @@ def check_rs_config(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     check_peft(cfg)
     check_combinations(cfg, run)
     _check_data(cfg.model)
+    _check_backslashes(cfg.model.data)
     for warning in check_reward_servers(cfg):
         log.warning(warning)
     _warn_of_settings_without_effect(cfg, run)
@@ -93,6 +96,17 @@ def _warn_of_settings_without_effect(cfg: DictConfig, run: RunSettings) -> None:
             )
     if run.model.rs.offload_adam_states and not kind_of(run.model.optim.name).is_distributed:
         log.info(f"model.rs.offload_adam_states=True does nothing with model.optim.name={run.model.optim.name}")
+
+
+def _check_backslashes(data: DictConfig) -> None:
+    r"""Raise ConfigError if YAML has made a control character of a prompt's \alpha, \boxed, \frac or \vec."""
+    form = RecordForm.of(data)
+    for key, text in (("system_prompt", form.system_prompt), *((f"columns.{k}", x) for k, x in form.columns)):
+        if found := re.search(r"[\a\b\f\v]", str(text)):
+            raise ConfigError(
+                f"model.data.{key} has the control character {found[0]!r}; for a backslash, write two of them within "
+                "YAML's double quotes"
+            )
 
 
 def _check_exp_manager(manager: DictConfig, validates: bool) -> None:

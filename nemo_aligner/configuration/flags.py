@@ -29,6 +29,7 @@ RETRY_ROUNDS, SKIP_UNSOLVED = "model.rs.retry.rounds", "model.rs.selection.skip_
 LR, RELATIVE_LR = "model.optim.lr", "model.rs.relative_lr"
 SFT_LR, SFT_BATCH_SIZE = "model.rs.sft_lr", "model.rs.sft_batch_size"
 COLLECTIVE_TIMEOUT = "trainer.rs.collective_timeout_minutes"
+TRAINING_LENGTH = 256  # the default of --max-length in `train`
 SAMPLING_PLAN = (BUDGET, RETRY_ROUNDS, SKIP_UNSOLVED)
 _BATCHES = ("model.global_batch_size", "model.rs.rollout_micro_batch_size")
 _FILES = ("model.data.data_prefix", "model.data.data_impl", "model.data.validation_impl")
@@ -130,6 +131,11 @@ class Flags:
         None, "Data", "System prompt for chats that have none",
         commands=_SAMPLING, key="model.data.system_prompt", metavar="TEXT",
     )
+    plain_prompt: bool = flag(
+        False, "Data",
+        "Do not use the prompt and stop strings that a trained model carries, and build no prompt into an export",
+        commands=(*_SAMPLING, "convert"),
+    )
     chat_template_kwargs: str | None = flag(
         None, "Data",
         "Variables of the chat template, as YAML: '{enable_thinking: false}'. A row's chat_template_kwargs win",
@@ -224,8 +230,9 @@ class Flags:
         replaces=(*_BATCHES, *SAMPLING_PLAN), min=1, metavar="K",
     )
     max_length: int = flag(
-        256, "Sampling", "Maximum response length in tokens",
-        commands=_SAMPLING, key="model.rs.length_params.max_length", min=1, metavar="TOKENS",
+        4096, "Sampling", "Maximum response length in tokens",
+        commands=_SAMPLING, default_in_train=str(TRAINING_LENGTH),
+        key="model.rs.length_params.max_length", min=1, metavar="TOKENS",
     )
     temperature: float = flag(
         1.0, "Sampling", "Sampling temperature; 0 is greedy decoding",
@@ -364,8 +371,8 @@ class Flags:
     )
     with_prompt: bool = flag(
         False, "Output",
-        "Have the export's chat template and Modelfile add the prompt of training, so that a client sends only its "
-        "own message",
+        "Have the export also add the system message and example turns that all training rows share, so that a client "
+        "sends only its own message",
         commands=("train", "convert"),
     )
     best: bool = flag(

@@ -21,7 +21,7 @@ def resumed_rules(cfg: DictConfig, stored: Mapping[str, Any], checkpoint: Path) 
     sees the reasoning, and whether the environment's reward is added. `stored` has the checkpoint's settings.
     """
     rs, common = cfg.model.rs, read_common_state(checkpoint / "common.pt")
-    migration.warn_of_other_rules(common["rs_settings"])
+    migration.mention_other_rules(common["rs_settings"])
     rules: dict[str, object] = {}
     for key, reward in function_sections(rs).items():
         is_same = reward and reward.get("target") and stored.get(f"{key}.target") == reward.target

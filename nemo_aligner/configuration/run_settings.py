@@ -12,7 +12,7 @@ from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned, run_folder_setting
-from nemo_aligner.log import log
+from nemo_aligner.log import note
 from nemo_aligner.models.settings import (
     DISTRIBUTED_OPTIMIZER_KEYS,
     TARGETS,
@@ -32,13 +32,17 @@ TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
     "data.chat_template_kwargs", "data.labels", "data.response_format", "data.every_turn", "peft.peft_scheme",
-    "data.skip_validation_prompts",
+    "data.skip_validation_prompts", "data.added_prompt",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
 UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if key != "grad_sync_dtype"}
 _ENVIRONMENT = "model.rs.environment"
 _REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
+_OF_REWARD = re.compile(
+    r"model\.data\.(response_format|columns\.answer)|model\.rs\.reward.*\.(kwargs\..*|weight|target)"
+)
+_GRADER_LIMITS = (".token_budget", ".num_requests", ".num_processes", ".key_variable")  # they change no score
 ADD_REWARD = f"{_ENVIRONMENT}.add_reward"
 _DEFAULTS = {
     f"{path}.{name}": field.default
@@ -163,7 +167,7 @@ def is_dithered(settings: Mapping[str, object]) -> bool:
 
 
 def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
-    """Warn once of all settings that changed since the checkpoint was written, if it stores its settings.
+    """Log all settings that changed since the checkpoint was written, if it stores its settings.
 
     Args:
         state: state of the checkpoint at `ckpt_path`, from `read_run_state`.
@@ -178,12 +182,10 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
         return
     if changed := changed_settings(stored, own):
         differences = changes_in_words(changed, stored, own)
-        log.warning(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
-    if any(
-        is_rule(key) or key == _REWARD_WEIGHT or re.search(r"^model\.rs\.reward.*\.(kwargs\.|weight$)", key)
-        for key in changed
-    ):
-        log.warning(
-            "the reward has changed, so validation scores before and after this step are not comparable; neither are "
-            "the best checkpoint, early stopping and the final summary reliable. Another --run avoids that"
-        )
+        note(f"resuming {ckpt_path} with changed settings, which apply to the steps from here on: {differences}")
+
+
+def has_other_reward(stored: dict, own: dict) -> bool:
+    """Return whether this run's settings give a response another reward than a checkpoint's `stored` settings did."""
+    changed = (key for key in changed_settings(stored, own) if not key.endswith(_GRADER_LIMITS))
+    return any(is_rule(key) or key == _REWARD_WEIGHT or _OF_REWARD.fullmatch(key) for key in changed)

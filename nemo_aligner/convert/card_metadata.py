@@ -7,8 +7,8 @@ from typing import Any
 import yaml
 from huggingface_hub.repocard import metadata_load
 
-from nemo_aligner.convert.hf_source import origin_of
 from nemo_aligner.convert.output_folder import CARD, SPARE_CARD
+from nemo_aligner.hf_weights.model_paths import origin_of
 from nemo_aligner.log import warn_once
 
 SOURCE_CARD = "hf_original.card"  # the key of an archive's config that has the result of `facts_of_source`
@@ -30,6 +30,11 @@ def facts_of_source(model: Path, adapter: Path | None = None) -> str:
     elif adapter is not None:
         facts[OUR_FACTS] = {"method": "a PEFT adapter, merged into the base model"}
     return json.dumps(facts, default=str).replace("$", "\\u0024")  # OmegaConf would interpolate
+
+
+def our_facts_in(folder: Path) -> dict[str, Any]:
+    """Return the facts about training in the card of an export; empty for any other model."""
+    return ours if isinstance(ours := _metadata(folder).get(OUR_FACTS), dict) else {}
 
 
 def is_our_card(file: Path) -> bool:

@@ -254,15 +254,6 @@ def source_rms(source: HFFolder | GGUFFile) -> float | None:
     return weight_rms(source.tensors_beside(set()), source.tensor)
 
 
-def origin_of(folder: Path) -> dict[str, str | None]:
-    """A model's name and revision on the hub if the folder is in the hub's cache, else its absolute path."""
-    path = folder.absolute()
-    kind, _, name = path.parent.parent.name.partition("--")
-    if kind == "models" and path.parent.name == "snapshots":
-        return {"name": name.replace("--", "/"), "revision": path.name}
-    return {"name": str(path).replace("${", "\\${"), "revision": None}  # OmegaConf would interpolate
-
-
 def source_config(path: Path) -> SourceConfig:
     """The config of a model whose weights need not be there. Raises ValueError as `open_source`."""
     file = path / "config.json"

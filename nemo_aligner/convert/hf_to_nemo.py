@@ -25,7 +25,7 @@ from nemo_aligner.compat.nemo.archive_writer import packing_in
 from nemo_aligner.convert.card_metadata import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.config_values import flat_values
 from nemo_aligner.convert.families import KEPT
-from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, origin_of, source_rms
+from nemo_aligner.convert.hf_source import GGUFFile, HFFolder, folder_tokenizer, open_source, source_rms
 from nemo_aligner.convert.name_map import EMBEDDING, OF_VOCABULARY, has_rows_of_tokens, hf_names, turned
 from nemo_aligner.convert.original_files import OriginalFiles
 from nemo_aligner.convert.peft_base import base_of
@@ -35,6 +35,7 @@ from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.convert.untrained_token import replace_if_untrained_
 from nemo_aligner.disk import DISK_IS_FULL, free_bytes, size_in_words
 from nemo_aligner.hf_weights.adapter_files import ExpertLayout
+from nemo_aligner.hf_weights.model_paths import origin_of
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokenizer, pack_tokenizer

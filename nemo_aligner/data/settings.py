@@ -69,6 +69,11 @@ class DataSettings(OpenSection):
         description="true: SFT learns the name of each row's label, not its number; null: true with the grader label, "
         "or if --labels gives names to numbers",
     )
+    added_prompt: str | None = Field(
+        None,
+        description="example turns and text around the user's message, as JSON text; null: megatron-rs train takes "
+        "those that the starting model carries",
+    )
     answer_marks: list[str] | None = Field(
         None,
         min_length=3,

@@ -7,7 +7,7 @@ from typing import Any
 
 from nemo_aligner.endpoints.client import ChatPrompt
 from nemo_aligner.errors import one_line
-from nemo_aligner.log import warn_once
+from nemo_aligner.log import note_once, warn_once
 
 SYSTEM, TEMPLATE_KWARGS = "the system role", "chat_template_kwargs"
 _LIMITS = ("max_tokens", "max_completion_tokens")  # OpenAI's reasoning models take only the second
@@ -178,7 +178,7 @@ class RequestForm:
             return fields
         if await attempt(self._probe, self._fields) is not None:
             if dropped := [f"{name}={self._fields[name]}" for name in self._fields.keys() - {*fields, "max_tokens"}]:
-                warn_once(f"{self._url} rejects {', '.join(dropped)}, and uses its own default")
+                note_once(f"{self._url} rejects {', '.join(dropped)}, and uses its own default")
             self._fields = fields
         return None
 

@@ -16,6 +16,7 @@ _OF_ALL_REQUESTS = (401, 402, 404, 405, 407)
 _MISTAKES = (TypeError, NameError, AttributeError, ImportError, SyntaxError)
 REQUEST_FAILED = "had its request rejected by the server: "  # begins the reason, if a service fails on one response
 NO_RATING = "raised NoRating: "  # and if a judge's reply has no rating
+CRASHED = "could not grade: "  # and if a grader's code, or a row's tests, cannot run
 
 
 class RequestFailed(Exception):

@@ -139,7 +139,7 @@ class EnvironmentPool(Environments):
         for unknown in (each for each in self._selected_tools(record) or () if each not in known):
             raise ConfigError(
                 f"a prompt's column `tools` names {unknown!r}, but the available tools are {known}; add it with "
-                "--tools, or correct the name"
+                "--tools, or correct the name. If it is other data, rename it with --columns '{NEW_NAME: tools}'"
             )
 
     def begun(self, record: Mapping) -> EnvironmentState | None:
@@ -265,15 +265,11 @@ class EnvironmentPool(Environments):
     def _selected_tools(self, record: Mapping) -> list[str] | None:
         """Return the tool names in a prompt's column `tools`, which is a list of names or schemas.
 
-        Returns None, which stands for all tools, if the column is not a list or names only unknown tools.
+        Returns None, which stands for all tools, if the column is not a list.
         """
         if not isinstance(record.get("tools"), list):
             return None
-        names, known = list(map(_name_of, record["tools"])), list(map(_name_of, self.tools))
-        if names and set(names).isdisjoint(known):  # such a column is ordinary data, not a selection of tools
-            warn_once(f"the column `tools` of some prompts names none of the tools {known}, so they get all of them")
-            return None
-        return names
+        return list(map(_name_of, record["tools"]))
 
     def _environment_of(self, record: Mapping) -> str | None:
         return None if None in self._descriptions else str(record.get("environment"))

@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from nemo_aligner.chat.shared_prompt import as_served
 from nemo_aligner.chat.template import template_of
 from nemo_aligner.distributed.agreement import is_replica_source, share_from_source
 from nemo_aligner.errors import ConfigError
@@ -189,8 +188,7 @@ class ConversationStream(RolloutStream):
     def _open(self, episode: ActiveEpisode, opening: Opening) -> None:
         record = episode.prompt.record
         messages = opening_messages(record, opening.observation)
-        complete, variables = as_served(self._tokenizer, messages, record.get("chat_template_kwargs"))
-        chat = ToolChat(self._tokenizer, complete, opening.tools, variables)
+        chat = ToolChat(self._tokenizer, messages, opening.tools, record.get("chat_template_kwargs"))
         if opening.tools or opening.replies:
             template_of(self._tokenizer).check_end_token()
         tokens = chat.opening

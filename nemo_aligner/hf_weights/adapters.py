@@ -100,7 +100,7 @@ def with_adapter(model: Any, adapter: Adapter, vocab_size: int = 0, expert_layou
     for unused in sorted({*map(_as_saved, report.unexpected_keys)} - {*map(_as_saved, adapted.state_dict())}):
         raise Unfit(f"has weights that its base model has no place for, such as {unused}")
     _check_scaling(adapted, adapter.settings)
-    _warn_of_initialization(str(adapter.settings.get("init_lora_weights")))
+    _check_initialization(str(adapter.settings.get("init_lora_weights")))
     return adapted
 
 
@@ -177,13 +177,12 @@ def _check_scaling(adapted: Any, settings: Mapping[str, Any]) -> None:
         )
 
 
-def _warn_of_initialization(method: str) -> None:
+def _check_initialization(method: str) -> None:
     for prefix, cause in _NOT_REPEATABLE.items():
         if method.startswith(prefix):
-            log.warning(
-                f"the adapter has init_lora_weights={method}, which changed its base model by {cause} before training. "
-                "That cannot be repeated, so the result differs from the trained model. Prefer a model that was merged "
-                "where it was trained"
+            raise Refused(
+                f"has init_lora_weights={method}, which changed its base model by {cause} before training. That cannot "
+                "be repeated; merge the adapter where it was trained, and give that model"
             )
 
 

@@ -35,6 +35,15 @@ def has_tokenizer(folder: Path) -> bool:
     return any((folder / name).is_file() for name in _OF_TOKENIZER)
 
 
+def origin_of(folder: Path) -> dict[str, str | None]:
+    """A model's name and revision on the hub if the folder is in the hub's cache, else its absolute path."""
+    path = folder.absolute()
+    kind, _, name = path.parent.parent.name.partition("--")
+    if kind == "models" and path.parent.name == "snapshots":
+        return {"name": name.replace("--", "/"), "revision": path.name}
+    return {"name": str(path).replace("${", "\\${"), "revision": None}  # OmegaConf would interpolate
+
+
 def model_within(folder: Path) -> Path:
     """Return the only model or adapter in the subfolders of a folder that is not a model itself, and log the choice.
 

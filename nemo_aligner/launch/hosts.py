@@ -22,6 +22,7 @@ from nemo_aligner.terminal import waiting
 VISIBLE_S = 70.0  # NFS caches the contents of a folder for up to a minute by default
 _POLL_S = 0.25
 _MOST_NAMED = 5  # hosts or differences in a message
+FILE = "the file "  # begins the name of a fact that is a checksum
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,8 @@ def compare_hosts(
         consequence: describes the effect of a folder that is not shared, and says whether the job must stop.
 
     Raises:
-        ConfigError: in every process, if the folder is not shared and `consequence` says that the job must stop.
+        ConfigError: in every process, if a file differs, or if the folder is not shared and `consequence` says that
+            the job must stop.
     """
     store, own = meeting.store, {"the version of megatron-rs": __version__, **facts}
     own = {name: json.dumps(value, sort_keys=True, default=str) for name, value in own.items()}
@@ -142,18 +144,20 @@ def _verdict(
     for host, names in zip(hosts, differences, strict=True):
         by_difference[tuple(names)].append(host)
     warnings = [
-        f"the hosts differ in {_listed(names)}: {hosts[0]} has another version than {_listed(others)}; each host uses "
-        "its own, so make them the same"
+        f"the hosts differ in {_listed(names)}: {hosts[0]} has another version than {_listed(others)}; "
+        "make them the same"
         for names, others in by_difference.items()
         if names
     ]
-    error, nodes = None, sorted({rank // meeting.per_node for rank in missing})
+    # With other data or other code, the replicas would train on different rewards.
+    error = next((text for text in warnings if FILE in text), None)
+    nodes = sorted({rank // meeting.per_node for rank in missing})
     if missing:
         problem = f"the folder {folder} of {hosts[0]} is not shared with {_listed(hosts[rank] for rank in missing)}"
         fix = "use a folder on a file system that all hosts mount and can write to, such as NFS or Lustre"
         text, is_fatal = consequence(nodes, {name for names in by_difference for name in names})
         warnings.append(f"{problem}, so {text}; {fix}")
-        error = warnings[-1] if is_fatal else None
+        error = warnings[-1] if is_fatal else error
     return error, nodes, warnings
 
 

@@ -25,7 +25,7 @@ from nemo_aligner.errors import ConfigError, naming, one_line
 from nemo_aligner.hf_weights.model_paths import has_tokenizer, is_archive, is_checkpoint, is_run
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.trained import beginning_of, model_of_run
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import log, note_once
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, load_tokenizer
 
 Template = str | dict[str, str]  # several have names, such as "default" and "tool_use"
@@ -89,7 +89,7 @@ def read_template(given: str) -> Template:
             raise ConfigError(f"{given} has no chat template; give a Jinja file, or a chat model")
         template, prompt = split_preamble(template)
     if prompt is not None:
-        warn_once(f"{_FLAG}: only the plain template of {given} is used, without the prompt that --with-prompt added")
+        note_once(f"{_FLAG}: only the plain template of {given} is used, without the prompt that --with-prompt added")
     return template
 
 

@@ -14,6 +14,7 @@ import torch
 from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.log import log
 from nemo_aligner.reference_column import reference_text
+from nemo_aligner.report.earlier_scores import FIRST_STEP
 from nemo_aligner.report.scores import SURE
 from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.stored_files import read_record, write_record
@@ -113,7 +114,7 @@ class TextWatch:
 
     def __init__(self, folder: Path | None, remedy: str | None, num_sft_steps: int = 0):
         self._num_sft_steps = num_sft_steps
-        self._path, self._remedy = None if folder is None else folder / "first_step.json", remedy
+        self._path, self._remedy = None if folder is None else folder / FIRST_STEP, remedy
         self._first: StepText | None = None
         self._last: StepText | None = None
         self._has_warned = self.suspects_hacking = False

@@ -1,6 +1,7 @@
 """Writes the responses of a job, or the examples that are selected from them, and counts both."""
 
 import contextlib
+import math
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,6 +12,7 @@ from statistics import fmean
 
 import pandas as pd
 
+from nemo_aligner.errors import CommandFailed
 from nemo_aligner.offline.failures import failure_of, plain_reason
 from nemo_aligner.offline.selecting import accepted_and_rejected, examples, identity
 from nemo_aligner.offline.settings import DatasetSettings
@@ -22,6 +24,7 @@ from nemo_aligner.rollout import Rollout
 from nemo_aligner.sampling.rollout_lines import as_line
 from nemo_aligner.words import counted
 
+_TOLERATED_CUT_SHARE = 0.1
 _MOST_REASONS = 5  # a server's messages may all differ
 _NO_PAIR = "without a worse response"  # only preference datasets need one
 _ALWAYS_SHOWN = ("written", "unsolved", "truncated", "failed")
@@ -38,6 +41,7 @@ class Tally:
         num_malformed: responses with a tool call that could not be parsed.
         num_unanswered: responses that ended by themselves, but have only reasoning.
         num_incomplete: prompts that have failed, are left out, or have a response without a reward.
+        default_length: the limit of the responses in tokens, if the user has not chosen it.
     """
 
     num_prompts: int = 0
@@ -48,6 +52,8 @@ class Tally:
     num_unscored: int = 0
     num_examples: int = 0
     num_incomplete: int = 0
+    default_length: int | None = None
+    _cut_at: Counter[float] = field(default_factory=Counter)  # truncated responses, by `_cut_length`
     skipped: Counter[str] = field(default_factory=Counter)
     outcomes: Counter[str] = field(default_factory=Counter)
     failed_grades: FailedGrades = field(default_factory=FailedGrades)
@@ -64,6 +70,7 @@ class Tally:
         self.num_prompts += 1
         self.num_responses += len(responses)
         self.num_truncated += sum(map(_is_truncated, responses))
+        self._cut_at.update(map(_cut_length, filter(_is_truncated, responses)))
         self.num_malformed += sum(not each.parsed.is_well_formed for each in responses)
         ended = (each.parsed for each in responses if each.is_end)
         self.num_unanswered += sum(each.is_blank and each.answer.has_reasoning for each in ended)
@@ -92,6 +99,18 @@ class Tally:
             outcome = "written" if is_written else _NO_PAIR if has_accepted else "unsolved"
         self.outcomes[outcome] += 1
 
+    def check_default_length(self, model: str) -> None:
+        """Raise CommandFailed if a length limit that the user has not chosen cut more than a tenth of the responses."""
+        if self.default_length is None:
+            return
+        num_cut = sum(count for length, count in self._cut_at.items() if length >= self.default_length)
+        if num_cut > _TOLERATED_CUT_SHARE * self.num_responses:
+            raise CommandFailed(
+                f"{num_cut:,} of {self.num_responses:,} responses of {model} did not finish within the default limit "
+                f"of {self.default_length:,} tokens, so that limit decides the result; choose one with --max-length, "
+                "or give a stop string with --end"
+            )
+
     @property
     def num_without_reward(self) -> int:
         """The number of prompts of which no response has a reward."""
@@ -117,6 +136,11 @@ def _is_truncated(rollout: Rollout) -> bool:
     """Return whether a response ended early for a reason other than a malformed tool call."""
     # A malformed call ends an endpoint's episode early, too.
     return not rollout.is_end and rollout.parsed.is_well_formed
+
+
+def _cut_length(rollout: Rollout) -> float:
+    """Return the tokens of a truncated episode, which other limits may have ended; infinity for a single response."""
+    return (rollout.parsed.num_tokens or 0) if rollout.parsed.turns else math.inf
 
 
 def _problem(rollouts: Sequence[Rollout]) -> str | None:

@@ -44,6 +44,7 @@ class Endpoint:
     Args:
         url: the base URL, followed by `#name` unless the server has a single model.
         first_record: tells whether prompts are chats or raw texts, which use different routes.
+        has_default_length: a server that rejects the length limit, as too long for its context, may use its own.
 
     Attributes:
         name: the model's name on the server.
@@ -60,12 +61,13 @@ class Endpoint:
         resources: Resources,
         tools: EnvironmentPool | None,
         first_record: Mapping,
+        has_default_length: bool = False,
     ):
         self._url, _, name = url.partition("#")
         self._sampling, self._concurrency, self._budget = sampling, resources.concurrency, resources.token_budget
         client = ChatClient(self._url, name, resources.api_key_env, REQUEST_TIMEOUT_S, "--api-key-env")
         try:
-            options = _options(sampling)
+            options = _options(sampling, has_default_length)
             self.name = client.model = name or _only_model(client)
             self._service = ChatService(client, options, "messages" in first_record, self._budget is not None)
             names = ToolNames(tools_of(first_record) if tools is None else tools.tools)
@@ -213,7 +215,7 @@ class Endpoint:
         return SamplingStopped(self._reason_to_stop)
 
 
-def _options(sampling: Sampling) -> dict[str, Option]:
+def _options(sampling: Sampling, has_default_length: bool) -> dict[str, Option]:
     """Return the sampling options of a request, including those of `--extra-body`, by their names in the API.
 
     A temperature of 1 is sent too, since servers have other defaults. It is not required, because the servers that
@@ -230,6 +232,8 @@ def _options(sampling: Sampling) -> dict[str, Option]:
         for name, value in values.items()
         if value is not None
     }
+    if has_default_length:
+        options["max_tokens"] = replace(options["max_tokens"], is_required=False, may_be_too_high=True)
     return options | extra_options(sampling.extra_body or {}, "--extra-body", {**_FLAGS, "seed": "--seed"})
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from nemo_aligner.endpoints.refusals import NO_RATING, REQUEST_FAILED
+from nemo_aligner.endpoints.refusals import CRASHED, NO_RATING, REQUEST_FAILED
 from nemo_aligner.errors import RewardError
 from nemo_aligner.log import log
 from nemo_aligner.rollout import Rollout
@@ -20,12 +20,12 @@ def sampling_failed(rollout: Rollout) -> bool:
 def mark_failed_scoring(rollout: Rollout, is_lost: bool) -> None:
     """Set `SCORING_FAILED` in a rollout's details if it has no reward because scoring failed.
 
-    That is so if `is_lost`, which means a crash or a timeout, or if a judge's request failed or gave no rating.
+    That is so if `is_lost`, which means a crash or a timeout, if a grader crashed, or if a judge gave no rating.
 
     A response that the reward function itself chose not to score is not marked.
     """
     reason = str(rollout.details.get("unjudged", ""))
-    if is_lost or reason.startswith((REQUEST_FAILED, NO_RATING)):
+    if is_lost or reason.startswith((REQUEST_FAILED, NO_RATING, CRASHED)):
         rollout.details[SCORING_FAILED] = reason
 
 

@@ -2,7 +2,7 @@
 
 import contextlib
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
 from functools import partial
@@ -13,11 +13,9 @@ from typing import Any
 import torch
 
 from nemo_aligner import migration
-from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, SharedPrompt
 from nemo_aligner.convert import hub
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.nlp.in_words import prompts_in_words
-from nemo_aligner.data.settings import saved_schema
 from nemo_aligner.device import default_precision
 from nemo_aligner.distributed.agreement import from_first_process, is_replica_source
 from nemo_aligner.distributed.rank_failure import end_all_ranks_on_error
@@ -27,8 +25,9 @@ from nemo_aligner.launch.fast_imports import long_lived_objects
 from nemo_aligner.launch.hosts import HostReport, compare_hosts
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.launch.meeting import meet_hosts
+from nemo_aligner.loading.carried_settings import carried_in_words
 from nemo_aligner.loading.options import ModelOptions
-from nemo_aligner.log import log
+from nemo_aligner.log import log, note
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
 from nemo_aligner.offline.job_rules import JobRules, without_unlabelled
 from nemo_aligner.offline.prompts import PromptSet
@@ -36,7 +35,7 @@ from nemo_aligner.offline.ranks import work_alone
 from nemo_aligner.offline.sampler import Sampler
 from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.offline.selecting import without_failures
-from nemo_aligner.offline.settings import OfflineSettings, is_endpoint
+from nemo_aligner.offline.settings import OfflineSettings, Sampling, is_endpoint
 from nemo_aligner.offline.sources import RolloutSource
 from nemo_aligner.offline.stranded_responses import stop_with_responses
 from nemo_aligner.offline.work_folder import JOB, PROMPT_FILE, WorkFolder
@@ -51,9 +50,9 @@ from nemo_aligner.run.label_search import find_labels, labels_line
 from nemo_aligner.run.label_warnings import warn_of_labels
 from nemo_aligner.run.user_code import Signatures
 from nemo_aligner.sampling.journal import DISCARDED
-from nemo_aligner.settings import check_needs, value_at
+from nemo_aligner.settings import check_needs
 from nemo_aligner.storage.outputs import Outputs
-from nemo_aligner.terminal import INDENT, counting, show, waiting
+from nemo_aligner.terminal import counting, show, waiting
 
 _FLAGS = {"max_length": "--max-length", "top_p": "--top-p", "end_strings": "--end", "extra_body": "--extra-body"}
 
@@ -70,8 +69,8 @@ class Job(contextlib.ExitStack):
     It owns the processes of the rewards and tools until its context is left.
 
     Args:
-        models: all models that will be sampled from. They, the prompts and the user's code are checked before any model
-            is loaded.
+        models: all models that will be sampled from, each with its work folder if that is known. They, the prompts and
+            the user's code are checked before any model is loaded.
         rules: the settings that the job keeps from its first launch, if it is resumed.
         folder: the job's work folder, which all hosts must share; None if only the first process knows it yet.
 
@@ -82,11 +81,15 @@ class Job(contextlib.ExitStack):
         ConfigError: one line with the option or file and the fix.
     """
 
-    def __init__(self, settings: OfflineSettings, models: Sequence[str], rules: JobRules, folder: Path | None):
+    def __init__(
+        self, settings: OfflineSettings, models: Mapping[str, Path | None], rules: JobRules, folder: Path | None
+    ):
         super().__init__()
         self._folder, self.hosts = folder, HostReport()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
         self._num_models = len(models)
+        for line in carried_in_words(settings.carried):
+            say(line)
         with waiting("reading the prompts"):
             settings = replace(settings, form=without_unlabelled(settings.form, settings.prompts, settings.rewards))
             self._local_models = [model for model in models if not is_endpoint(model)]
@@ -138,7 +141,7 @@ class Job(contextlib.ExitStack):
             if models:
                 self._try_user_code()
             self._endpoints = {
-                model: stack.enter_context(contextlib.closing(self._connect(model)))
+                model: stack.enter_context(contextlib.closing(self._connect(model, models[model])))
                 for model in models
                 if is_endpoint(model) and is_first_process()
             }
@@ -205,14 +208,17 @@ class Job(contextlib.ExitStack):
             facts = facts_of(files, targets, {"models": self._local_models, **asdict(settings)})
             self.hosts = compare_hosts(meeting, self._folder, facts, lambda *_: ("their responses would be lost", True))
 
-    def _connect(self, url: str) -> Any:
+    def _connect(self, url: str, folder: Path | None) -> Any:
         from nemo_aligner.offline.endpoint import Endpoint
 
         for name, function in self.rewards.functions.items():
             if "response_tokens" in function.signature.parameters.named:
                 raise ConfigError(f"--reward {name} takes token ids, which an endpoint does not return")
         settings, first = self.settings, self.prompts.read(range(1))[0]
-        return Endpoint(url, settings.sampling, settings.resources, self.tools, first)
+        work = None if folder is None else self._work(folder)
+        return Endpoint(
+            url, self._sampling(url, work), settings.resources, self.tools, first, settings.has_default_length
+        )
 
     @contextlib.contextmanager
     def all_ranks(self) -> Iterator[None]:
@@ -268,7 +274,7 @@ class Job(contextlib.ExitStack):
                 longest_prompt(self.prompts.files, model, config.encoder_seq_length, settings.options_of(model)) or 0
             )
             reserved = max(reward_model_bytes(settings.rewards.sources.values()), used_by_others())
-        max_length = settings.sampling.max_length
+        max_length = self._sampling(model).max_length
         return parallel_sizes(config, settings.resources, max_length, longest, reserved, settings.precision)
 
     def check(self, model: str, folder: Path) -> None:
@@ -278,7 +284,7 @@ class Job(contextlib.ExitStack):
         """
         work = self._work(folder)
         settings = self._sampled_with(model, work)
-        if migration.is_caused_by_upgrade(folder / JOB, changed := work.changed(settings)):
+        if migration.is_caused_by_upgrade(folder / JOB, changed := work.changed(settings), self.settings.carried):
             stop_with_responses(self._folder or folder, self.settings, f"had another {' and '.join(changed)}")
         work.check(settings)
 
@@ -301,9 +307,24 @@ class Job(contextlib.ExitStack):
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
             **({} if is_endpoint(model) else self._precision_flags(work)),
             **{name.replace("_", " "): value for name, value in form.items()},
-            **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(settings.sampling).items()},
+            **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(self._sampling(model, work)).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
+
+    def _sampling(self, model: str, work: WorkFolder | None = None) -> Sampling:
+        """Return a model's sampling settings. A default length is that of its saved responses, or fits its context."""
+        sampling = self.settings.sampling
+        if not self.settings.has_default_length:
+            return sampling
+        if work is not None and work.has_responses:
+            return replace(sampling, max_length=work.sampled_with()["--max-length"])
+        if is_endpoint(model):
+            return sampling
+        from nemo_aligner.loading.pretrained_config import config_and_tokenizer, stored_config
+        from nemo_aligner.run.policy import context_of
+
+        context = context_of(stored_config(config_and_tokenizer(model, self.settings.options_of(model))))
+        return replace(sampling, max_length=min(sampling.max_length, min(context.values()) // 2))
 
     def _precision_flags(self, work: WorkFolder) -> dict[str, Any]:
         """Return the values of --precision and --rounding: as given, or else those of the folder's saved responses."""
@@ -326,7 +347,7 @@ class Job(contextlib.ExitStack):
             say(f"continues  {sampler.work.path}")
             journals = map(sampler.work.journal, sampler.pending if self.rewards.scorer and is_first_process() else ())
             if count := sum(journal.num_discarded() for journal in journals):
-                log.warning(f"{count:,} {DISCARDED}")
+                note(f"{count:,} {DISCARDED}")
         if not sampler.pending:
             return
         if model in self._endpoints:
@@ -353,25 +374,15 @@ class Job(contextlib.ExitStack):
 
     def _load(self, model: str, work: WorkFolder, stack: contextlib.ExitStack) -> RolloutSource:
         from nemo_aligner.loading.pretrained import archive_for_run
-        from nemo_aligner.models.restore import load_checkpoint_model_config
         from nemo_aligner.offline.local_model import local_model
 
         archive, settings = archive_for_run(model, work.path / "model", self.settings.options_of(model)), self.settings
         with waiting(f"loading {model}"):
-            stored = load_checkpoint_model_config(str(archive))
-            if (added := SharedPrompt.from_saved(stored.get(ADDED_PROMPT))) and added.parts():
-                say(f"prompt     the chat template of {model} adds the prompt of its training, as in a server")
-                say(f"{INDENT}the saved chats lack it; other models get only the prompt of the rows and flags")
-            trained_with = value_at(stored, "data.chat_template_kwargs")
-            if trained_with and not settings.form.chat_template_kwargs:
-                log.warning(f"{model} was trained with --chat-template-kwargs {trained_with}, which is not given here")
-            if saved_schema(stored.get("data")) and not settings.form.response_format:
-                log.warning(f"{model} was trained with --response-format, which is not given here")
             may_speculate = not any(map(is_judge, settings.rewards.targets))
             flags = self._precision_flags(work)
             loaded = local_model(
                 archive,
-                settings.sampling,
+                self._sampling(model, work),
                 settings.resources,
                 self.tools,
                 may_speculate,
@@ -394,6 +405,8 @@ class Job(contextlib.ExitStack):
         with contextlib.ExitStack() as stack:
             staged = [path and stack.enter_context(outputs.writing(path)) for path in (rollouts, dataset, failed)]
             tally = write_dataset(groups, self.settings.selection, *staged, file_row=self.prompts.file_row)
+        if self.settings.has_default_length and tally.num_responses:
+            tally.default_length = sampler.work.sampled_with()["--max-length"]
         for line in tally.skipped_in_words():
             say(line)
         for _, warning in tally.failed_grades.warnings():

@@ -89,7 +89,7 @@ def local_model(
         *([] if precision is None else [f"{PRECISION}={trainer_precision(precision)}"]),
     )
     with uninitialized_weights():
-        policy = restore_policy(archive, overrides, as_served=True)
+        policy = restore_policy(archive, overrides)
     with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
         yield LocalModel(policy, sampling)
 

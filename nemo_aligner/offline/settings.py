@@ -141,6 +141,8 @@ class OfflineSettings:
         options: the model options from the flags, which apply to all models.
         of_run: the model that the run of `--config` started from, and the options that it had there.
         precision, rounding: of local models, "bf16" or "float32", and as `model.rs.rounding`; None is automatic.
+        carried: the settings that the models have brought, from `carried_settings`. `form` and `sampling` have them.
+        has_default_length: the user has not chosen `sampling.max_length`, so it must not decide the result.
     """
 
     prompts: Sequence[str]
@@ -154,6 +156,8 @@ class OfflineSettings:
     of_run: tuple[str, ModelOptions] | None = None
     precision: str | None = None
     rounding: Rounding | None = None
+    carried: Mapping[str, Any] = field(default_factory=dict)
+    has_default_length: bool = False
 
     def options_of(self, model: str) -> ModelOptions:
         """Return the options for loading `model`, which are usually those from the command line.

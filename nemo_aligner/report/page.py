@@ -13,6 +13,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.report.best_step import best_in_words, sft_steps_of, shares_of_gain
 from nemo_aligner.report.confusion import label_sections
 from nemo_aligner.report.curves import curves, shared_template
+from nemo_aligner.report.earlier_scores import first_comparable_step
 from nemo_aligner.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
 from nemo_aligner.report.example import Example
 from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
@@ -59,6 +60,8 @@ def _of_run(run: Path) -> dict:
     cfg = _configuration(run)
     if _has_given_responses(cfg):
         given, sampled = sampled, given
+    if not sampled.empty:
+        sampled = sampled[sampled.step >= first_comparable_step(run)]
     if given.empty and sampled.empty and heldout.empty:
         raise ConfigError(f"{run}/rollouts has no rollouts; give the folder of a run")
     prompts, rule = shown_prompts(sampled, validations(heldout), given)

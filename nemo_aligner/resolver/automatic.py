@@ -24,7 +24,7 @@ from nemo_aligner.configuration.flags import (
     SFT_BATCH_SIZE,
     SFT_STEPS,
     SKIP_UNSOLVED,
-    Flags,
+    TRAINING_LENGTH,
 )
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
@@ -168,8 +168,8 @@ def for_machine(stored: DictConfig) -> Iterator[Choice]:
     yield Choice(OPTIMIZER, on_gpu if num_gpus else "adamw", "the fastest one available")
     context = context_of(stored)
     yield from _each(context, "the model's context length")
-    max_length = min(Flags.max_length, context["model.encoder_seq_length"] // 2)
-    yield Choice("model.rs.length_params.max_length", max_length, f"{Flags.max_length}, or half a shorter context")
+    max_length = min(TRAINING_LENGTH, context["model.encoder_seq_length"] // 2)
+    yield Choice("model.rs.length_params.max_length", max_length, f"{TRAINING_LENGTH}, or half a shorter context")
 
 
 def _for_lora(restored: str | None) -> Iterator[Choice]:

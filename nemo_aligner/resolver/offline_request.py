@@ -110,6 +110,7 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
         options=ModelOptions(flags.base_model, flags.chat_template, flags.expert_lora_layout),
         precision="float32" if flags.precision == "32" else flags.precision,
         rounding=flags.rounding,
+        has_default_length="max_length" not in flags.given,
     )
 
 

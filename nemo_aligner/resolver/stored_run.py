@@ -5,7 +5,7 @@ if no steps remain.
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,6 @@ from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.options import BASE_MODEL, CHAT_TEMPLATE, EXPERT_LORA_LAYOUT
 from nemo_aligner.loading.pretrained import is_same_model
-from nemo_aligner.log import log
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.models.settings import DISTRIBUTED_OPTIMIZER_KEYS
 from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, logged_validations
@@ -100,6 +99,12 @@ def inputs_of(
     return inputs | ({_REVISIONS: revisions} if revisions else {})
 
 
+def changes_scores(changed: Collection[str], request: TrainRequest) -> bool:
+    """Return whether one of these inputs, from `StoredRun.check_inputs`, decides the run's validation scores."""
+    trained_on = {f"the file {path}" for path in request.data.trained if path not in request.data.validation}
+    return bool({*changed} - trained_on - {_MODEL_CLASS})
+
+
 def _is_revised(before: Sequence[Sequence[str]], now: Sequence[Revision]) -> bool:
     """Return whether any of the functions has both other files and another fingerprint than it had."""
     pairs = zip((Revision(*each) for each in before), now, strict=False)
@@ -151,10 +156,11 @@ class StoredRun:
         self._check_unchanged()
         self._check_length(request.draft, writes_output)
 
-    def check_inputs(self, earlier: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
-        """Warn of data and code that have changed since the run's newest weights, whose inputs were `earlier`.
+    def check_inputs(self, earlier: Mapping[str, Any], inputs: Mapping[str, Any]) -> list[str]:
+        """Return the names of the files and code that have changed since the run's newest weights.
 
-        Both are results of `inputs_of`. An input that was not recorded counts as unchanged.
+        Those were trained with `earlier`. Both arguments are results of `inputs_of`. An input that was not recorded
+        counts as unchanged.
 
         Raises:
             ConfigError: if the run was trained with another model class, or if it has no work left and an input has
@@ -168,6 +174,7 @@ class StoredRun:
         before, now = earlier.get(_REVISIONS, {}), inputs.get(_REVISIONS, {})
         inputs = json.loads(json.dumps(inputs))
         changed = [name for name, value in inputs.items() if earlier.get(name, value) != value]
+        found = []
         for name in inputs:
             has_revisions = name in before and name in now
             is_changed = _is_revised(before[name], now[name]) if has_revisions else name in changed
@@ -179,10 +186,9 @@ class StoredRun:
                     "finished run, which was trained with its old version; give another --run to train with the new "
                     f"one; {self._more} continues this run with it, and `megatron-rs convert` exports the old model"
                 )
-            log.warning(
-                f"{name} has changed, by an edit or an upgrade; the steps so far used its old version, so earlier "
-                "validation scores may not be comparable with new ones"
-            )
+            show(f"changed    {name} has changed, by an edit or an upgrade; the steps so far used its old version")
+            found.append(name)
+        return found
 
     def _check_length(self, given: Draft, writes_output: Callable[[], bool]) -> None:
         loop = self._cfg.trainer.rs

@@ -22,7 +22,7 @@ from nemo_aligner.data.settings import RESPONSE_FORMAT
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import protected
 from nemo_aligner.loading.options import BASE_MODEL, CHAT_TEMPLATE, EXPERT_LORA_LAYOUT, ModelOptions
-from nemo_aligner.log import log
+from nemo_aligner.log import note
 from nemo_aligner.precision import trainer_precision
 from nemo_aligner.resolver.config_file import (
     fill_null_sections,
@@ -302,7 +302,7 @@ def _choose_response_format(request: TrainRequest) -> None:
     if before not in (None, of_job):
         draft.overwrite(RESPONSE_FORMAT, before, Origin.RESUMED, "as in the resumed run")
         if of_job is not None and before != "none":
-            log.warning("the resumed run keeps its schema, but the job has another; --response-format JOB changes it")
+            note("the resumed run keeps its schema, but the job has another; --response-format JOB changes it")
     elif of_job is not None:
         draft.overwrite(RESPONSE_FORMAT, of_job, Origin.AUTOMATIC, "that of the grader's job")
 

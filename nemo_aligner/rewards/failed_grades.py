@@ -1,4 +1,4 @@
-"""Counts the responses that scored 0 without being graded: the grader failed, or the answer broke the schema."""
+"""Counts the responses that scored 0 without being graded: they lack a field, or break the schema."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -50,7 +50,7 @@ class FailedGrades:
             share = f"{counts[GRADER_ERROR]:,} of {counts[GRADER_FAILED]:,} responses"
             yield (
                 GRADER_ERROR,
-                f"the grader failed on {share}, and a failure scores 0 or its invalid_grade; the first: "
+                f"{share} could not be graded, and score 0 or the grader's invalid_grade; the first: "
                 f"{self._reasons[GRADER_ERROR]}",
             )
         if counts[SCHEMA_ERROR]:

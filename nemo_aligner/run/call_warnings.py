@@ -9,6 +9,7 @@ from nemo_aligner.chat.messages import tools_of
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.reference_calls import needs_call, reference_calls
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.graders.json_values import MALFORMED_CALLS
 from nemo_aligner.rewards.names import short_name
@@ -23,7 +24,10 @@ def compares_calls(targets: Iterable[str | None]) -> bool:
 
 
 def warn_of_few_calls(paths: Sequence[str], form: RecordForm) -> None:
-    """Warn of each prompt file in which fewer than a tenth of the references have a tool call."""
+    """Warn of each prompt file in which fewer than a tenth of the references have a tool call.
+
+    Raises ConfigError if such a file has calls in earlier turns, which would never be graded.
+    """
     for path in dict.fromkeys(paths):
         file = PromptFile(path, form)
         num_read = num_calls = num_earlier = 0
@@ -35,15 +39,19 @@ def warn_of_few_calls(paths: Sequence[str], form: RecordForm) -> None:
         if num_calls >= _FEW * num_read:
             continue
         remedy = 'Add rows that end with a call, or put the calls under "answer"'
-        if num_earlier and not form.every_turn:
+        lacks_flag = num_earlier and not form.every_turn
+        if lacks_flag:
             remedy = f"{num_earlier:,} have calls in earlier turns; --every-turn makes a prompt of every assistant turn"
         elif not form.every_turn:
             remedy += "; if the rows are whole conversations, give --every-turn"
         checked = f"{num_read:,}{' checked' if len(file) > _MOST_READ else ''}"
-        warn_once(
+        message = (
             f"{path}: {num_calls:,} of {checked} references have a tool call. If a reference has none, tool_calls "
             f"gives 1 to any text without a call. {remedy}"
         )
+        if lacks_flag:
+            raise ConfigError(message)
+        warn_once(message)
 
 
 def warn_of_unmatched_types(paths: Sequence[str], form: RecordForm) -> None:

@@ -11,7 +11,7 @@ from nemo_aligner.configuration.config import RunConfig
 from nemo_aligner.configuration.continuing import checkpoint_to_resume
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.data_files import paths_of
-from nemo_aligner.launch.hosts import HostReport, compare_hosts
+from nemo_aligner.launch.hosts import FILE, HostReport, compare_hosts
 from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.rewards.find_function import Source, files_of_target
 from nemo_aligner.settings import leaves, plain, value_at
@@ -33,12 +33,12 @@ def facts_of(files: Mapping[str, object], targets: Iterable[str | None], setting
         targets: the names of the rewards, the environment and the tools. Their code is read, but not run.
         settings: nested, as in a config.
     """
-    facts: dict[str, object] = {f"the file {path}": fingerprint for path, fingerprint in files.items()}
+    facts: dict[str, object] = {f"{FILE}{path}": fingerprint for path, fingerprint in files.items()}
     for target in filter(None, targets):
         source = Source("", target)
         code = [Path(target)] if os.path.isfile(target) else files_of_target(source)  # a grader may be a JSON file
         for file, checksum in zip(code, checksums(code), strict=True):
-            facts[f"the file {os.path.relpath(file, source.folder)} (for {target})"] = checksum
+            facts[f"{FILE}{os.path.relpath(file, source.folder)} (for {target})"] = checksum
     for key, value in leaves(settings):
         if not key.endswith(_OF_EACH_HOST):
             facts[f"the setting {key}"] = _MEMBER_PREFIX.sub("", value) if isinstance(value, str) else value
@@ -48,8 +48,8 @@ def facts_of(files: Mapping[str, object], targets: Iterable[str | None], setting
 def check_hosts(config: RunConfig) -> HostReport:
     """Check that a training run's hosts share its folder and have the same data, code and settings; return the report.
 
-    Does nothing on a single host. Differences get a warning, and raise ConfigError in every process if results would be
-    lost.
+    Does nothing on a single host. Raises ConfigError in every process if a file differs or results would be lost, and
+    warns of other differences.
     """
     trainer, manager, data = config.settings.trainer, config.settings.exp_manager, config.values.model.data
     if (meeting := meet_hosts(trainer.rs.collective_timeout_minutes, trainer.num_nodes)) is None:

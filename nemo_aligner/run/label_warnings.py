@@ -10,6 +10,7 @@ from typing import Any
 from nemo_aligner.data.files import hub
 from nemo_aligner.data.nlp.columns import columns_flag
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import assigned
 from nemo_aligner.labels import LONGEST_LABEL, MOST_NAMED_LABELS, LabelSet, is_short, value_text
 from nemo_aligner.log import warn_once
@@ -96,12 +97,12 @@ def _warn_of_unused_names(
             return
 
 
-def warn_of_long_labels(labels: LabelSet | None, tokenizer: Any, max_length: int) -> None:
-    """Warn if a label and the EOS token do not fit into a response of `max_length` tokens."""
+def check_label_lengths(labels: LabelSet | None, tokenizer: Any, max_length: int) -> None:
+    """Raise ConfigError if a label and the EOS token do not fit into a response of `max_length` tokens."""
     lengths = {name: len(tokenizer.text_to_ids(name)) + 1 for name in (labels.names if labels else ())}
     if too_long := [name for name, length in lengths.items() if length > max_length]:
         longest = max(too_long, key=lengths.__getitem__)
-        warn_once(
+        raise ConfigError(
             f"{assigned('model.rs.length_params.max_length', max_length)} cuts off {counted(len(too_long), 'label')}, "
             f"which the model then cannot answer; raise it to at least {lengths[longest]}, the tokens of {longest!r} "
             "with the EOS token"

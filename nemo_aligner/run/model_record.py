@@ -6,8 +6,8 @@ from typing import Any
 
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
+from nemo_aligner.convert.carried import stop_strings_of
 from nemo_aligner.convert.export.sampling import suggested_sampling
-from nemo_aligner.convert.export.stop_strings import stop_strings_of
 from nemo_aligner.monitoring.held_out_watch import Validation
 from nemo_aligner.report.best_step import shares_of_gain
 from nemo_aligner.report.scores import by_prompt, with_error

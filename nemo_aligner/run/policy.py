@@ -9,15 +9,18 @@ from typing import get_args
 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it silences the imports below
 
 # isort: split
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 
-from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, STARTS_PLAIN, SharedPrompt
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.convert.carried import Carried
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.device import current_device, lacks_bf16
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.adapter_files import ExpertLayout
 from nemo_aligner.launch.quiet_terminal import show_only_notes
+from nemo_aligner.literal_text import protected
+from nemo_aligner.loading.carried_settings import END_STRINGS, carried_by, carried_settings, config_key
 from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import check_options
 from nemo_aligner.loading.pretrained import as_archive, drop_weights, locate
@@ -44,6 +47,7 @@ def load_policy(
     base_model: str | None = None,
     chat_template: str | None = None,
     expert_lora_layout: ExpertLayout | None = None,
+    plain_prompt: bool = False,
 ) -> MegatronGPTRSModel:
     """A model that responds (`MegatronGPTRSModel.respond`) and learns (`learn`), on this process's GPU, or on the CPU.
 
@@ -60,6 +64,7 @@ def load_policy(
         chat_template: a Jinja file or a model, whose chat template the policy gets.
         expert_lora_layout: for an adapter on MoE experts, "rank_major" or "grouped_by_expert", in place of the order of
             columns that its config shows.
+        plain_prompt: do not use the prompt and the stop strings that a trained model carries.
 
     Raises:
         ConfigError: one line with the file or key that is wrong.
@@ -69,7 +74,8 @@ def load_policy(
     base_model, chat_template = (None if each is None else str(each) for each in (base_model, chat_template))
     options = ModelOptions(base_model, chat_template, expert_lora_layout)
     check_options([path], options)
-    policy = restore_policy(path, overrides, options, model_class=model_class)
+    carried = Carried() if plain_prompt else carried_by(path, options)
+    policy = restore_policy(path, overrides, options, carried, model_class)
     policy.direct_settings = DirectSettings.of(policy.cfg, overrides)
     return policy
 
@@ -84,12 +90,12 @@ def restore_policy(
     path: str | Path,
     overrides: Sequence[str],
     options: ModelOptions = NO_OPTIONS,
-    as_served: bool = False,
+    carried: Carried | None = None,
     model_class: type[MegatronGPTRSModel] = MegatronGPTRSModel,
 ) -> MegatronGPTRSModel:
     """Load a policy as `load_policy` does, for a command that supplies its own lengths and prompts.
 
-    With `as_served`, an export with `--with-prompt` adds its prompt to every chat, as it does in a server.
+    The policy's config gets the prompt and stop strings of `carried`, unless `overrides` set their own.
     """
     show_only_notes()
     machine = {"trainer.num_nodes": 1, "trainer.devices": 1, "model.optim.name": "adamw"}
@@ -104,12 +110,13 @@ def restore_policy(
     with contextlib.ExitStack() as stack:
         archive = stack.enter_context(as_archive(path, options, for_bf16=is_bf16(precision)))
         check_whole_model(archive)
-        machine |= context_of(stored := load_checkpoint_model_config(str(archive)))
-        policy = _load(archive, _configuration(machine, overrides), model_class)
-        if as_served:
-            policy.tokenizer.added_prompt = SharedPrompt.from_saved(stored.get(ADDED_PROMPT))
-        elif stored.get(ADDED_PROMPT):
-            log.warning(f"{STARTS_PLAIN}, also in respond and sample")
+        machine |= context_of(load_checkpoint_model_config(str(archive)))
+        cfg = _configuration(machine, overrides)
+        has_ends = any(each.lstrip("+").startswith(config_key(END_STRINGS)) for each in overrides)
+        settings = carried_settings({str(path): carried or Carried()}, RecordForm.of(cfg.model.data), (), has_ends)
+        for name, value in settings.items():
+            OmegaConf.update(cfg, config_key(name), protected(value), merge=False)
+        policy = _load(archive, cfg, model_class)
         if archive != path:  # NeMo takes the tokenizer's files from there whenever it saves the policy
             drop_weights(archive)
             weakref.finalize(policy, stack.pop_all().close)

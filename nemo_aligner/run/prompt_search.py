@@ -9,8 +9,10 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from nemo_aligner.chat.shared_prompt import RAW_TEXT, STARTS_PLAIN, TOOLS, SharedPrompt
+from nemo_aligner.chat.shared_prompt import PARTIAL_WORDING, RAW_TEXT, TOOLS, SharedPrompt
 from nemo_aligner.configuration.config import RunConfig
+from nemo_aligner.convert.carried import prompt_of_flags
+from nemo_aligner.convert.export.options import PromptParts, is_folder_output
 from nemo_aligner.convert.export.prompt import check_prompt, fitted_to
 from nemo_aligner.data.nlp.columns import texts_around_fields
 from nemo_aligner.data.nlp.data_files import paths_of
@@ -19,7 +21,6 @@ from nemo_aligner.data.nlp.prompt_tokens import is_whole_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.errors import ConfigError, one_line, quoted
-from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.terminal import counting
 
@@ -29,29 +30,26 @@ _SYSTEM = "a system message that differs between the rows"
 _VARIABLES = "template variables that differ between the rows"
 
 
-def checked_prompt(config: RunConfig, model: str | Path, with_prompt: bool) -> SharedPrompt:
-    """Return the parts of the prompt that all training rows share, and check them before the model is loaded.
-
-    Warns if the starting model was exported with `--with-prompt`, since training uses its chat template without the
-    prompt that the export added.
+def checked_prompt(
+    config: RunConfig, model: str | Path, parts: PromptParts, output: Path | None
+) -> tuple[SharedPrompt, SharedPrompt | None]:
+    """Return the parts of the prompt that all training rows share, and those of them that an export adds.
 
     Args:
         model: the archive or folder with the tokenizer.
 
     Raises:
-        ConfigError: if `with_prompt` is set, and an export's chat template could not add the prompt.
+        ConfigError: if the chat template of the export at `output` could not add its `parts` of the prompt.
     """
     tokenizer = None
     with contextlib.suppress(ConfigError):  # NeMo finds some tokenizers only when it builds the model
         tokenizer = load_tokenizer(model)
-    if getattr(tokenizer, "had_preamble", False):
-        log.warning(STARTS_PLAIN)
-    prompt = find_shared_prompt(config, tokenizer, with_prompt)
-    if with_prompt:
-        check_prompt(prompt, tokenizer)
-        for name, detail in prompt.remarks.items():
-            log.warning(f"--with-prompt does not add {name} ({detail}); a client sends that itself")
-    return prompt
+    prompt = find_shared_prompt(config, tokenizer, parts == "all")
+    of_flags = prompt_of_flags(RecordForm.of(config.values.model.data), prompt)
+    added = {"none": None, "flags": of_flags if of_flags.parts() else None, "all": prompt}[parts]
+    if added is not None and is_folder_output(output):
+        check_prompt(fitted_to(added, tokenizer), tokenizer)
+    return prompt, added
 
 
 def find_shared_prompt(config: RunConfig, tokenizer: Any, reads_all: bool) -> SharedPrompt:
@@ -122,7 +120,9 @@ class _Search:
     def __init__(self, form: RecordForm, tokenizer: Any):
         self.obstacles, self._remarks = dict[str, str](), dict[str, str]()
         self._form, self._tokenizer = form, tokenizer
-        self._before = self._after = ""
+        added = SharedPrompt.from_saved(form.added_prompt) or SharedPrompt()
+        self._before, self._after = added.before, added.after
+        self._added_examples = added.examples
         self._system: str | None = None
         self._variables: dict[str, Any] = {}
         self._examples: list[dict] = []
@@ -171,9 +171,9 @@ class _Search:
         # The examples end where a user message follows.
         num_equal = len([*takewhile(lambda pair: pair[0] == pair[1], zip(turns, self._examples, strict=False))])
         self._examples = turns[: max((index for index in questions if index <= num_equal), default=0)]
-        text = turns[0]["content"] if turns else ""
+        text = turns[len(self._added_examples)]["content"] if turns else ""
         if not (text.startswith(self._before) and text.endswith(self._after)):
-            self._add_obstacle("a wording that only some rows have", "it is missing in", place)
+            self._add_obstacle(PARTIAL_WORDING, "it is missing in", place)
 
     def shares_turns(self) -> bool:
         """Return whether the rows so far share few-shot turns, or a system message that is not `--system-prompt`."""

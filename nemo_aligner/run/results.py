@@ -7,13 +7,13 @@ from typing import Any
 import pandas as pd
 
 from nemo_aligner.algorithms.rs import RSTrainer
-from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints
 from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.command_advice import advised_command
 from nemo_aligner.configuration.flags import SFT_STEPS
 from nemo_aligner.configuration.settings import RunSettings
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.prompt import usage_in_brief
 from nemo_aligner.log import note
 from nemo_aligner.models.settings import has_adapters
@@ -40,19 +40,19 @@ from nemo_aligner.words import step_name
 
 @waiting("summarizing the run")
 def show_results(
-    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None, with_prompt: bool = False
+    settings: RunSettings, log_dir: Path, trainer: RSTrainer, output: Path | None = None, parts: PromptParts = "flags"
 ) -> None:
     """Print the end-of-run summary: examples, score changes, losses, advice and output files.
 
     Args:
         output: where the caller exports the model; None if it does not.
-        with_prompt: whether `--with-prompt` was given.
+        parts: the parts of the prompt that the export carries.
     """
     heldout, num_sft_steps = read_rollouts(log_dir, "val"), trainer.num_sft_steps
     best = best_in_words(log_dir, heldout, num_sft_steps)
     losses = read_losses(log_dir / "rollouts")
     last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
-    export = {"output": output, "with_prompt": with_prompt}
+    export = {"output": output, "with_prompt": parts == "all", "plain_prompt": parts == "none"}
     # The scores are those of the model that the run hands over.
     archive = _archive_in(log_dir, settings)
     step = step_of_archive(archive) if archive else None
@@ -71,7 +71,7 @@ def show_results(
         [
             *_verdict(trainer, heldout, scores),
             *_advice(settings, log_dir, trainer, export, heldout, losses),
-            *_files(settings, log_dir, trainer, output, last_is_best, len(best) == 1, with_prompt),
+            *_files(settings, log_dir, trainer, output, last_is_best, len(best) == 1, parts),
         ],
     ):
         for line in ["", *paragraph] if paragraph else ():
@@ -129,7 +129,7 @@ def _files(
     output: Path | None,
     last_is_best: bool,
     is_tied: bool,
-    with_prompt: bool,
+    parts: PromptParts,
 ) -> Iterator[str]:
     if (log_dir / PAGE).exists():
         yield f"report     {log_dir / PAGE}"
@@ -144,7 +144,7 @@ def _files(
     if output is None or not last_is_best:  # otherwise the line on the export says where the model is
         label = "model" if output is None else "archive"
         yield f"{label:11}{archive}" + (f" ({'; '.join(remarks)})" if remarks else "")
-    yield from usage_in_brief(SharedPrompt.from_saved(trainer.model.cfg.get(TRAINED_PROMPT)), with_prompt)
+    yield from usage_in_brief(trainer.model.cfg, parts)
     if _has_tools_as_text(trainer.model):
         yield "tools      the chat template ignores `tools`, so clients must describe them in text; see the report"
     if output is None and trainer.has_updated is not False:

@@ -80,6 +80,8 @@ def serve_model(cfg: DictConfig, input_options: InputOptions | None = None) -> N
     trainer = trainer_for_launch(build, settings.trainer.devices, settings.trainer.accelerator == "gpu", None)
 
     model = load_from_nemo(model_class, cfg.model, trainer, strict=True, restore_path=cfg.rm_model_file)
+    if getattr(model, "has_random_head", False):
+        raise ConfigError(f"rm_model_file: {cfg.rm_model_file} has no reward head; give a trained reward model")
     model.freeze()
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))
     model = model.cuda()

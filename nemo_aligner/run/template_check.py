@@ -28,7 +28,7 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.rollout import NO_TOKENS, Prompt
 from nemo_aligner.run.call_warnings import warn_of_unmatched_types
 from nemo_aligner.run.label_search import read_records
-from nemo_aligner.run.label_warnings import warn_of_long_labels
+from nemo_aligner.run.label_warnings import check_label_lengths
 from nemo_aligner.terminal import counting
 
 
@@ -48,11 +48,11 @@ def check_chat_template(model: str | Path, records: Iterable[tuple[str, dict]], 
 def warn_of_misreading(
     model: str | Path, paths: Sequence[str], form: RecordForm, labels: LabelSet | None, max_length: int
 ) -> None:
-    """Warn if these files' prompts bypass the model's chat template, or if `max_length` tokens cut off a label."""
+    """Warn if these files' prompts bypass the model's chat template; raise ConfigError if a label is too long."""
     raw = [path for path in paths if _has_raw_text(path, form)]
     if not (raw or labels) or (tokenizer := _tokenizer_of(model, form)) is None:
         return
-    warn_of_long_labels(labels, tokenizer, max_length)
+    check_label_lengths(labels, tokenizer, max_length)
     if raw and has_chat_template(tokenizer):
         warn_once(
             f"{raw[0]}: the column 'text' is read as raw text, without the model's chat template, so the answer "
@@ -142,10 +142,10 @@ def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
     except ConfigError:
         return None
     for name in json.loads(form.chat_template_kwargs or "{}") if has_chat_template(tokenizer) else ():
-        if not template_of(tokenizer).reads(name) and not (name == SWITCH and tokenizer.had_preamble):
+        if not template_of(tokenizer).reads(name):
+            fix = "give --plain-prompt instead" if name == SWITCH else "correct the name, or leave it out"
             raise ConfigError(
-                f"{named('model.data.chat_template_kwargs')}: the model's chat template does not use {name}; correct "
-                "the name, or leave it out"
+                f"{named('model.data.chat_template_kwargs')}: the model's chat template does not use {name}; {fix}"
             )
     return tokenizer
 

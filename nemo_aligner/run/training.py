@@ -26,7 +26,8 @@ from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.continuing import checkpoint_to_resume
 from nemo_aligner.configuration.flags import COLLECTIVE_TIMEOUT, Flags
-from nemo_aligner.configuration.run_settings import check_immutable, has_same_data, tracked_settings
+from nemo_aligner.configuration.run_settings import check_immutable, has_other_reward, has_same_data, tracked_settings
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.training_facts import SCORES
 from nemo_aligner.data.nlp.builders import (
     build_dataloader,
@@ -49,6 +50,7 @@ from nemo_aligner.launch.meeting import meet_hosts
 from nemo_aligner.launch.quiet_terminal import show_only_notes
 from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.pretrained import archive_for_run
+from nemo_aligner.log import note
 from nemo_aligner.memory.disk_plan import DiskPlan
 from nemo_aligner.memory.plan import check_room, has_room_for_checkpoint_copy
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
@@ -56,6 +58,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.precision import PRECISION
+from nemo_aligner.report.earlier_scores import set_scores_aside
 from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.functions.loaded import tag_choices_of
@@ -99,6 +102,7 @@ class Supervisor:
     trainer_class: type[RSTrainer] | None = None
     model_class: type[MegatronGPTRSModel] | None = None
     prefers_best = False
+    has_other_scores = False  # the reward's code or the validation set has changed since the checkpoint
 
     @property
     def output(self) -> Path | None:
@@ -106,9 +110,9 @@ class Supervisor:
         return None
 
     @property
-    def with_prompt(self) -> bool:
-        """Return whether the chat template of the export at `output` should add the training prompt."""
-        return False
+    def prompt_parts(self) -> PromptParts:
+        """Return the parts of the training prompt that the export at `output` carries."""
+        return "flags"
 
     @property
     def rate_reason(self) -> str:
@@ -156,9 +160,8 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
             rules = user_code.reward_rules(config.scoring)
         for_nemo = config.for_nemo()
         if is_first_process():  # it alone writes the config into checkpoints and archives
-            prompt = checked_prompt(
-                config, config.settings.pretrained_checkpoint.restore_from_path, supervisor.with_prompt
-            )
+            start = config.settings.pretrained_checkpoint.restore_from_path
+            prompt = checked_prompt(config, start, supervisor.prompt_parts, supervisor.output)[0]
             OmegaConf.update(for_nemo.model, TRAINED_PROMPT, prompt.saved(), force_add=True)
         with waiting("starting"):
             trainer = create_trainer(for_nemo, "rs")
@@ -171,7 +174,24 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
         if (known_dir := config.settings.exp_manager.explicit_log_dir) is not None:
             supervisor.lock(known_dir)  # must come before an earlier start's logs are moved
         with supervisor.started(rules), without_needless_advice(model.rs.sft_steps > 0):
+            if is_first_process():
+                _separate_scores(config, rules, supervisor.has_other_scores)
             return _train(config, for_nemo, trainer, user_code, supervisor, hosts, disk)
+
+
+def _separate_scores(config: RunConfig, rules: dict[str, object], has_other_inputs: bool) -> None:
+    """Set a resumed run's scores and best checkpoints aside if later scores cannot be compared with them."""
+    if (checkpoint := checkpoint_to_resume(config.values)) is None:
+        return
+    state, run = read_run_state(checkpoint), checkpoint.parents[1]
+    own = tracked_settings(config.values.model, None, 0) | rules
+    is_in_place = checkpoint.parent.name == "checkpoints" and config.settings.exp_manager.resume_from_checkpoint is None
+    if is_in_place and (has_other_inputs or has_other_reward(state.get("settings") or own, own)):
+        folder = set_scores_aside(run, state["step"], checkpoint)
+        note(
+            "scores     the reward or the validation set has changed, so scores and the best model count from this "
+            f"step; the earlier ones are in {folder}"
+        )
 
 
 def _check_checkpoint(cfg: DictConfig) -> None:
@@ -252,7 +272,7 @@ def _train(
     is_complete = rs_trainer.step >= rs_trainer.max_steps
     if is_complete and is_global_rank_zero():
         supervisor.finished()
-        show_results(config.settings, log_dir, rs_trainer, supervisor.output, supervisor.with_prompt)
+        show_results(config.settings, log_dir, rs_trainer, supervisor.output, supervisor.prompt_parts)
     hosts.warn()
     return is_complete
 

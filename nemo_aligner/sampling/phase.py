@@ -14,6 +14,7 @@ from nemo_aligner.distributed.agreement import fail_on_all_ranks, share_from_sou
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp, over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemory, OutOfMemoryOnAllRanks, explaining_out_of_memory
 from nemo_aligner.distributed.termination import StopRequested
+from nemo_aligner.endpoints.refusals import CRASHED
 from nemo_aligner.errors import RewardError, SamplingStopped
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
 from nemo_aligner.generation.need import Need
@@ -31,6 +32,8 @@ from nemo_aligner.sampling.store import RolloutStore
 STEPS_BETWEEN_JUDGEMENTS = 8
 _PROGRESS_S = 0.1  # between two counts for the progress line, each of which looks at all prompts
 _GRACE_S = 5.0  # for deferred rewards, after a request to stop
+
+_MOST_CRASHED = 0.01  # the share of the responses on which a grader's code may crash
 
 
 class SampleSource(Protocol):
@@ -256,14 +259,18 @@ class RolloutPhase:
     def _check_rewards(self, queue: ScoringQueue) -> None:
         """Raise `RewardError` on every rank if a step has too few rewards to go on; the next start scores it again.
 
-        That is so if the reward failed over too many of the responses, not just some, and if it has not been able to
-        judge a single one since the run was started: a setting is wrong then. Collective over the job.
+        That is so if the reward failed on too many of the responses, if a grader's code crashed on more than 1 %, and
+        if the reward has not scored a single one since the run was started. Collective over the job.
         """
         lost, scored = queue.lost, [*(each for each in queue.rollouts() if each.reward is not None), *queue.pending]
         without = [each for each in scored if not each.is_judged and "unjudged" in each.details]
         unjudged = [(each, str(each.details["unjudged"])) for each in without]
         num_lost, num_unjudged, total = (over_ranks("SUM", len(each)) for each in (lost, unjudged, scored))
         self._has_judged |= num_unjudged < max(1, total)
+        crashed = [(each, reason) for each, reason in unjudged if reason.startswith(CRASHED)]
+        if (num_crashed := over_ranks("SUM", len(crashed))) > _MOST_CRASHED * total:
+            crash = reward_failed(crashed, f"{num_crashed:,} of {total:,}") if crashed else None
+            fail_on_all_ranks(lambda: _raise(crash))
         is_failing = num_lost > max(1, MOST_LOST * total)
         if is_failing or not self._has_judged:
             failed, count = (lost, num_lost) if is_failing else (unjudged, num_unjudged)

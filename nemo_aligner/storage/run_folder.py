@@ -25,7 +25,7 @@ from typing_extensions import Self
 
 from nemo_aligner import migration
 from nemo_aligner.configuration.interpolations import protect_escapes
-from nemo_aligner.convert.export.options import PLAIN_EXPORT, ExportOptions
+from nemo_aligner.convert.export.options import DEFAULT_EXPORT, ExportOptions
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.rewards.private_options import has_options
@@ -82,6 +82,10 @@ def saved_settings(folder: Path) -> Path | None:
     return copy if copy.is_file() and copy.read_bytes() == own.read_bytes() else own
 
 
+# In the stored description of an export.
+_PROMPT_PARTS = {"none": "", "flags": " with the prompt of the flags", "all": " with the prompt"}
+
+
 class RunFolder(Claim):
     """Locks a run's folder and tracks its outputs, as a context manager; see `Claim`.
 
@@ -96,9 +100,9 @@ class RunFolder(Claim):
         ConfigError: on entering, also if `output` is taken or is a part of the run.
     """
 
-    def __init__(self, folder: Path, output: Path | None, export_options: ExportOptions = PLAIN_EXPORT):
+    def __init__(self, folder: Path, output: Path | None, export_options: ExportOptions = DEFAULT_EXPORT):
         self.export_options = options = export_options
-        self._form = " with all stop strings" * options.all_stop_strings + " with the prompt" * options.with_prompt
+        self._form = " with all stop strings" * options.all_stop_strings + _PROMPT_PARTS[options.prompt_parts]
         super().__init__(folder, folder / _STATE / "outputs.json", "--run")
         self.output, self.archive = output, folder / "checkpoints" / f"{folder.name}.nemo"
         self._state, self._copy = folder / _STATE, _copy_of_settings(folder)
@@ -135,19 +139,20 @@ class RunFolder(Claim):
         """Return what identifies the code and the data with which the run's newest weights were trained."""
         return migration.upgraded_inputs(read_record(self._state / _INPUTS)) if _has_weights(self.folder) else {}
 
-    def begin(self, settings: str, inputs: Mapping[str, object], step: int) -> None:
+    def begin(self, settings: str, inputs: Mapping[str, object], step: int, saves_again: bool = False) -> None:
         """Mark the checks of this launch of the run as passed, and record its `settings` (YAML text) and its `inputs`.
 
         `inputs` identify the code and the data, and `step` is the step that training begins at. If the run already has
-        weights, the new settings and inputs wait in pending.json until this launch has saved newer weights.
+        weights, the new settings and inputs wait in pending.json until this launch has saved newer weights. With
+        `saves_again`, a checkpoint of `step` itself counts as newer.
         """
         self.accept()
         if is_first_process():
             self.weights_saved(step)  # an earlier launch may have been killed just after a checkpoint
-            after_step = step if _has_weights(self.folder) else -1
+            after_step = step - saves_again if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
             write_record(self._state / _PENDING, pending, is_private=True)
-            self.weights_saved(step)
+            self.weights_saved(step - saves_again)
 
     def weights_saved(self, step: int | None = None) -> None:
         """Replace the run's saved settings and inputs with its latest launch's, once that launch has saved weights.

@@ -314,9 +314,7 @@ def test_a_validation_that_could_not_be_scored_is_finished_first(tmp_path):
 @pytest.mark.parametrize(
     "change", ["model.seed", "pretrained_checkpoint.restore_from_path", "model.peft.restore_from_path"]
 )
-def test_rollouts_of_another_model_or_seed_are_not_taken_for_this_ones(tmp_path, change, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(log, "warning", noting(warnings))
+def test_rollouts_of_another_model_or_seed_are_not_taken_for_this_ones(tmp_path, change, note_lines):
     with pytest.raises(RewardError):
         make_trainer(rm=FlakyReward({1}), rollout_dir=tmp_path).fit()
     model = FakeModel()
@@ -329,13 +327,11 @@ def test_rollouts_of_another_model_or_seed_are_not_taken_for_this_ones(tmp_path,
     second = make_trainer(rm=SecondTokenReward(), rollout_dir=tmp_path, model=model)
     second.fit()
     assert len(model.requests) == 4, "two micro-batches of each of two steps"
-    assert f"made with another {change}; generating new rollouts" in warnings[0]
+    assert any(f"made with another {change}; generating new rollouts" in line for line in note_lines)
 
 
 @pytest.mark.parametrize("change", ["settings", "prompts"])
-def test_rollouts_of_another_run_are_not_taken_for_this_ones(tmp_path, change, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(log, "warning", noting(warnings))
+def test_rollouts_of_another_run_are_not_taken_for_this_ones(tmp_path, change, note_lines):
     _, second = run_until_scored(tmp_path, failing={1})
     generated = len(second.model.requests)
     if change == "settings":
@@ -349,24 +345,20 @@ def test_rollouts_of_another_run_are_not_taken_for_this_ones(tmp_path, change, m
         if change == "settings"
         else "other prompts; generating new rollouts"
     )
-    assert complaint in warnings[0]
+    assert any(complaint in line for line in note_lines)
 
 
-def test_rollouts_of_a_step_that_a_run_has_gone_back_from_are_not_taken_for_this_ones(tmp_path, monkeypatch):
-    warnings = []
-    monkeypatch.setattr(log, "warning", noting(warnings))
+def test_rollouts_of_a_step_that_a_run_has_gone_back_from_are_not_taken_for_this_ones(tmp_path, note_lines):
     first, _ = run_until_scored(tmp_path, failing={4})
     (left,) = tmp_path.glob("unscored_train_step1_*")
     generated = len(first.model.requests)
     make_trainer(rm=SecondTokenReward(), rollout_dir=tmp_path, model=first.model, k=2).fit()
     assert len(first.model.requests) == generated + 4, "two micro-batches of each of two steps"
-    assert warnings == [f"{left} is from later weights than this run has, which resumes at step 0: deleted"]
+    assert f"{left} is from later weights than this run has, which resumes at step 0: deleted" in note_lines
 
 
-def test_rewards_of_another_function_are_not_mixed_with_those_of_this_one(tmp_path, monkeypatch):
+def test_rewards_of_another_function_are_not_mixed_with_those_of_this_one(tmp_path, note_lines):
     """The function was fixed in between under the same name; rollouts that the old one scored are scored again."""
-    warnings = []
-    monkeypatch.setattr(log, "warning", noting(warnings))
     file = tmp_path / "rewards.py"
     found = []
     for reward in ("[100.0 / (calls.append(0) or 2 - len(calls)) for _ in responses[:1]] * 2", "[0.5, 0.5]"):
@@ -382,7 +374,7 @@ def test_rewards_of_another_function_are_not_mixed_with_those_of_this_one(tmp_pa
     assert found[1].model.requests == [], "the rollouts are those of the first start"
     ((_, metrics),) = found[1].logger.of("train_rollouts/")
     assert metrics["global_rewards"] == 0.5
-    assert any("the reward has changed since; all of its rollouts are scored again" in line for line in warnings)
+    assert any("the reward has changed since; all of its rollouts are scored again" in line for line in note_lines)
 
 
 def test_a_disk_that_takes_no_rollouts_does_not_end_the_run(tmp_path, monkeypatch):

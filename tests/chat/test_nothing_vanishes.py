@@ -53,9 +53,9 @@ def test_a_message_that_the_template_drops_is_refused(role):
         template.render([*chat[:2], {"role": role, "content": "ok"}, chat[2]])
 
 
-def test_a_first_system_message_that_the_template_drops_joins_the_question(log_lines):
+def test_a_first_system_message_that_the_template_drops_joins_the_question(note_lines):
     text = template_of(ByteTokenizer(ONLY_KNOWN_ROLES)).render([{"role": "system", "content": "Be brief."}, user("Hi")])
-    assert text == "<|s|>user:Be brief.\n\nHi<|e|><|s|>assistant:" and "has no system role" in log_lines[0]
+    assert text == "<|s|>user:Be brief.\n\nHi<|e|><|s|>assistant:" and "has no system role" in note_lines[0]
 
 
 @pytest.mark.parametrize("data_impl", ["rollouts", "jsonl"])

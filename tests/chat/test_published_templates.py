@@ -18,7 +18,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.targets import Targets
 from nemo_aligner.generation.tool_chat import ToolChat
-from nemo_aligner.log import warn_once
+from nemo_aligner.log import note_once, warn_once
 from nemo_aligner.models.nlp.gpt.direct_use import tokenized_prompts
 from nemo_aligner.rewards.texts import text_columns
 from nemo_aligner.rollout import Episode, Prompt, Rollout
@@ -179,7 +179,7 @@ def random_chat(rng, has_reasoning, has_tools):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_random_conversations(name, tmp_path, log_lines):
+def test_random_conversations(name, tmp_path, log_lines, note_lines):
     tokenizer, rng, num_checked = published_tokenizer(name), random.Random(name), 0
     shows_tools = "Looks." in apply(tokenizer, [user("?")], True, tools=TOOLS)
     for number in range(24):
@@ -188,13 +188,15 @@ def test_random_conversations(name, tmp_path, log_lines):
         more = {**kwargs, **({"tools": TOOLS} if has_tools else {})}
         row = {"messages": messages, "chat_template_kwargs": kwargs, "tools": more.get("tools")}
         warn_once.cache_clear()
+        note_once.cache_clear()
         log_lines.clear()
+        note_lines.clear()
         try:
             (rollout,) = sft_rollouts(tokenizer, tmp_path, [row])
         except ConfigError as error:
             assert is_refused_for_a_reason(error) and "line 1" in str(error)
             continue
-        if warnings := unexpected(log_lines):
+        if warnings := unexpected([*note_lines, *log_lines]):
             assert not SUPPORTED.match(name) or re.search("no system role|reasoning is left out", warnings[0]), messages
             continue
         indices = [index for index, message in enumerate(messages) if message.get("weight")]

@@ -112,12 +112,15 @@ def test_the_advice_for_raw_text_and_for_a_column_of_names_can_be_followed(plan)
     assert "raw text" not in plan(*given, "--columns", "{text: text}")[2]
 
 
-def test_a_long_label_is_reported_with_the_length_that_it_needs(plan):
+def test_a_long_label_is_refused_with_the_length_that_it_needs(plan, invoke, model):  # noqa: F811
     write("rows.jsonl", tickets(["a", "balance_was_not_updated"], 40))
     given = "--prompts", "rows.jsonl", "--reward", "label", "--max-length"
-    found = re.search(r"cuts off 1 label.* at least (\d+), the tokens of 'balance_was", plan(*given, 4)[2])
+    found = re.search(
+        r"cuts off 1 label.* at least (\d+), the tokens of 'balance_was",
+        invoke("train", model, *given, 4, "--dry-run").output,
+    )
     warnings = plan(*given, found[1])[2]
-    assert not warnings and "cuts off" in plan(*given, int(found[1]) - 1)[2]
+    assert not warnings and invoke("train", model, *given, int(found[1]) - 1, "--dry-run").exit_code == 2
 
 
 @pytest.mark.parametrize("header", ["Label", "LABEL"])

@@ -111,7 +111,9 @@ def test_a_template_is_read_from_files_and_models_and_stays_in_archives(base):
     assert read_template("named.json") == {"default": TEMPLATE}
     base("convert base first.nemo --chat-template chat.jinja")
     Path("other.jinja").write_text(other := TEMPLATE.replace("<|turn|>", "{{ eos_token }}"))
-    assert "bf16 has no effect" in base("convert first.nemo second.nemo --chat-template other.jinja --precision bf16")
+    command = "convert first.nemo second.nemo --chat-template other.jinja"
+    assert "bf16 has no effect" in base(command, "--precision bf16", code=2)
+    base(command)
     base("convert second.nemo export")
     assert list(map(read_template, ("first.nemo", "second.nemo", "export"))) == [TEMPLATE, other, other]
 

@@ -97,14 +97,7 @@ EXAMPLES = "example turns: 2 messages, beginning with 'one fox'"
             [],
             [SYSTEM, EXAMPLES, "earlier turns that differ between the rows: in 1 of 21 compared rows"],
         ),
-        (
-            QUESTIONS,
-            ["--columns", r"{question: 'Say {{it}}: {q}\nNow'}", "--chat-template-kwargs", "{tone: a}"],
-            [
-                r"a wording around the message: 'Say {it}: {message}\nNow'",
-                'variables of the chat template: {"tone": "a"}',
-            ],
-        ),
+        (QUESTIONS, ["--columns", r"{question: 'Say {{it}}: {q}\nNow'}", "--chat-template-kwargs", "{tone: a}"], []),
         (
             [{"instruction": "Say", "input": f"fox {n}"} for n in range(20)],
             [],
@@ -216,7 +209,7 @@ def run(finished_run, monkeypatch):
 
 def test_the_closing_lines_and_the_report_say_how_to_use_the_model(run):
     (line,) = (line for line in run.splitlines() if line.startswith("prompt "))
-    assert "a system message, example turns, variables of the chat template; see the report, or export with" in line
+    assert "a system message, example turns; see the report, or export with" in line
     prompt = prompt_of_snippet("run")
     assert prompt == read("run/rollouts/val_rank0.jsonl")[0]["prompt"] and prompt.startswith("s:secret")
 
@@ -234,9 +227,10 @@ def test_the_snippet_of_a_run_with_tools_and_without_an_export(run, monkeypatch)
     assert "a client must also send" in printed and "or export with --with-prompt" not in printed
 
 
-def test_the_export_adds_the_prompt_only_with_the_flag(run):
+def test_the_export_adds_turns_of_the_data_only_with_the_flag(run):
     assert rendered("trained", [user("a")]) == rendered("trained", [*OPENING, user("a")]) == RENDERED % "a"
-    assert rendered("trained", [user("a")], plain_prompt=True) == rendered("plain", [user("a")]) == "u:a<|endoftext|>a:"
+    assert rendered("trained", [user("a")], plain_prompt=True) == "u:a<|endoftext|>a:"
+    assert rendered("plain", [user("a")]) == "u:a<|endoftext|>akind:"
     files = [{file.name: file.read_bytes() for file in Path(name).iterdir()} for name in ("plain", "trained")]
     differing = {name for name, content in files[1].items() if files[0].get(name) != content}
     assert differing == {"chat_template.jinja", "Modelfile", "README.md"}
@@ -256,7 +250,7 @@ def test_the_card_has_the_scores_and_nothing_of_the_data(run):
 
 def test_a_plain_export_has_a_modelfile_without_the_data(run):
     text = Path("plain/Modelfile").read_text()
-    assert '{{ "u:" }}' in text and [word for word in ("secret", "fox", "kind") if word in text] == []
+    assert '{{ "u:" }}' in text and [word for word in ("secret", "fox") if word in text] == []
 
 
 def test_a_modelfile_in_the_original_is_kept_if_it_is_the_users(run):
@@ -271,7 +265,7 @@ def test_evaluate_answers_as_a_server(run):
     in_a_process("evaluate", "trained", "--prompts", "bare.jsonl", *REWARD, "--max-length", "2", "--output", "scores")
     lines = read(next(Path("scores").glob("*.jsonl")))
     assert [line["prompt"] for line in lines] == [RENDERED % "fox 0", RENDERED % "fox 1"]
-    assert lines[0]["record"]["messages"] == [user("fox 0")]
+    assert lines[0]["record"]["messages"] == [*OPENING, user("fox 0")]
 
 
 def test_a_copy_of_an_export_keeps_its_prompt_and_its_card(run):
@@ -287,14 +281,13 @@ def test_another_chat_template_brings_no_prompt_and_removes_none(run):
 
 
 @pytest.mark.slow
-def test_training_further_starts_from_the_plain_template_and_adapters_get_the_new_prompt(run):
+def test_training_further_can_start_from_the_plain_template_and_adapters_get_the_new_prompt(run):
     write("other.jsonl", chats())
     flags = "--prompts other.jsonl --reward mine.py:length --batch-size 4 -n 2 --max-length 4 --train-on-truncated"
-    flags += " --max-steps 1 --lora --run further --output merged --system-prompt new"
+    flags += " --max-steps 1 --lora --run further --output merged --system-prompt new --plain-prompt"
     printed = in_a_process("train", "trained", *flags.split())
-    assert "training starts from its plain chat template" in flat(printed)
     assert read("further/rollouts/train_rank0.jsonl")[0]["prompt"].startswith("s:new<|endoftext|>u:fox")
-    assert Path("merged/chat_template.jinja").read_text() == TEMPLATE
+    assert Path("merged/chat_template.jinja").read_text() == TEMPLATE and "carried" not in printed
     in_a_process("train", "trained", *flags.split(), "--with-prompt")
     in_a_process("convert", "further/checkpoints/further.nemo", "adapters", "--with-prompt")
     in_a_process("convert", "further", "whole", "--original", "trained", "--with-prompt")

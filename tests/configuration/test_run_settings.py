@@ -80,19 +80,19 @@ def warnings(monkeypatch):
     return seen
 
 
-def test_the_same_settings_say_nothing(warnings):
+def test_the_same_settings_say_nothing(note_lines):
     own = settings(
         micro_batch_size=1, rs__rewards__liked__remote_rm__port=6000, optim__contiguous_param_buffer=True
     )  # fmt: skip
     check_resumed(STATE, own, "saved")
-    assert warnings == []
+    assert note_lines == []
 
 
-def test_one_warning_names_all_differences_also_of_keys_that_came_or_went(warnings):
+def test_one_line_names_all_differences_also_of_keys_that_came_or_went(note_lines):
     own = settings(seed=2, optim__sched__warmup_steps=10, peft__lora_tuning__alpha=16)
     del own["model.rs.num_rollouts_per_prompt"]
     check_resumed(STATE, own, "saved")
-    (warning,) = warnings
+    (warning,) = note_lines
     assert "\n" not in warning
     differences = warning.split("from here on: ")[1].split(", ")
     assert sorted(differences) == [

@@ -110,11 +110,12 @@ def test_an_untrained_adapter_is_refused_but_not_after_one_small_step(tiny_hf, t
     merge(tmp_path / "adapter", tiny_hf, tmp_path / "merged")
 
 
-@pytest.mark.parametrize(("method", "num_warnings"), [("pissa", 0), ("pissa_niter_2", 1)])
-def test_an_initialization_that_cannot_be_repeated_is_named(tiny_hf, tmp_path, log_lines, method, num_warnings):
-    save_adapter(tiny_hf, tmp_path / "adapter", init_lora_weights=method)
-    merge(tmp_path / "adapter", tiny_hf, tmp_path / "merged")
-    assert sum("cannot be repeated" in line for line in log_lines) == num_warnings
+def test_an_initialization_that_cannot_be_repeated_is_refused(tiny_hf, tmp_path):
+    save_adapter(tiny_hf, tmp_path / "exact", init_lora_weights="pissa")
+    merge(tmp_path / "exact", tiny_hf, tmp_path / "merged")
+    save_adapter(tiny_hf, tmp_path / "random", init_lora_weights="pissa_niter_2")
+    with pytest.raises(ValueError, match="cannot be repeated; merge the adapter where it was trained"):
+        merge(tmp_path / "random", tiny_hf, tmp_path / "other")
 
 
 def test_tensors_and_targets_of_unused_modules_are_counted(tmp_path, log_lines):

@@ -98,12 +98,12 @@ def test_the_card_sends_tools_as_training_did(tmp_path, family):
 def test_a_model_without_thinking_gets_the_flag_for_vllm(tmp_path):
     prompt = SharedPrompt(variables={"enable_thinking": False})
     flag = """--default-chat-template-kwargs '{"enable_thinking": false}'"""
-    assert flag in card(tmp_path, prompt=prompt) and flag in "".join(usage_in_words(prompt, True))
+    assert flag in card(tmp_path, prompt=prompt) and flag in "".join(usage_in_words(prompt, prompt))
 
 
 @pytest.mark.parametrize(("system", "is_told"), [("Rules", True), (instruction_for("{}"), False), (None, False)])
 def test_the_closing_lines_warn_of_a_clients_system_message(system, is_told):
-    lines = "".join(usage_in_words(SharedPrompt(system, schema="{}"), True))
+    lines = "".join(usage_in_words(prompt := SharedPrompt(system, schema="{}"), prompt))
     assert ("You are a helpful assistant." in lines) == is_told
 
 

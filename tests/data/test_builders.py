@@ -89,12 +89,12 @@ def test_mapping_of_files(prompts):
     assert [dataset.drop_last for dataset in build(files, validation_drop_last=False)] == [True, False, True]
 
 
-def test_mapping_ignores_the_splits_string_with_a_warning(prompts, warnings):
+def test_mapping_ignores_the_splits_string_with_a_note(prompts, note_lines):
     path = prompts("a", "abcd")
     train, _, _ = build({"train": [path], "validation": [path], "test": [path]}, splits_string="1,1,1")
     assert texts_of(train) == "abcd"
-    assert len(warnings) == 1
-    assert "splits_string is ignored" in warnings[0]
+    assert len(note_lines) == 1
+    assert "splits_string is ignored" in note_lines[0]
 
 
 def test_several_validation_sets(prompts):
@@ -332,7 +332,7 @@ def test_training_dataloader(prompts, data_parallel, num_workers):
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-def test_validation_dataloader_flags_what_only_fills_a_batch(prompts, data_parallel, warnings, num_workers):
+def test_validation_dataloader_flags_what_only_fills_a_batch(prompts, data_parallel, note_lines, num_workers):
     cfg = config(num_workers=num_workers)
     dataset = build_dataset_generic(
         RLHFDataset, cfg.model, [prompts("a", "abcde")], "jsonl", -1, 10, 7, LetterTokenizer(), name="validation"
@@ -351,8 +351,8 @@ def test_validation_dataloader_flags_what_only_fills_a_batch(prompts, data_paral
         _end_workers(loader)
     assert lengths == [2, 2]
     assert sorted(counted) == [0, 1, 2, 3, 4]
-    assert len(warnings) == 2  # one a rank
-    assert "5 prompts, fewer than the 12 of a pass" in warnings[0]
+    assert len(note_lines) == 2  # one a rank
+    assert "5 prompts, fewer than the 12 of a pass" in note_lines[0]
 
 
 def test_load_gbs_yields_this_ranks_part_of_a_step(data_parallel):

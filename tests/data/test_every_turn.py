@@ -154,13 +154,12 @@ def test_conversations_that_begin_alike_are_still_split(tmp_path):
     assert all(len(file[row]["messages"]) == 3 for row in train)  # the greeting is a validation prompt
 
 
-def test_whole_conversations_get_a_warning_unless_every_turn_is_read(tmp_path, caplog):
+def test_whole_conversations_are_refused_unless_every_turn_is_read(tmp_path, caplog):
     path = saved(tmp_path, conversations(12))
     warn_of_few_calls([path], form())
     assert not caplog.text
-    warn_of_few_calls([path], form(every_turn=False))
-    assert "0 of 12 references have a tool call" in caplog.text
-    assert "12 have calls in earlier turns; --every-turn" in caplog.text
+    with pytest.raises(ConfigError, match=r"0 of 12 references have .* 12 have calls in earlier turns; --every-turn"):
+        warn_of_few_calls([path], form(every_turn=False))
 
 
 def test_a_reference_of_another_type_than_its_schema_gets_a_warning(tmp_path, caplog):

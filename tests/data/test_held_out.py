@@ -10,6 +10,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.data.nlp.held_out import KeptPrompts, split_files, split_rows
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
+from nemo_aligner.errors import ConfigError
 
 SUBJECTS = [f"{subject} {number}" for subject in ("algebra", "botany") for number in range(50)]  # a sorted file
 SAMPLE = {"held_out": 20}
@@ -157,14 +158,12 @@ def test_the_variables_of_the_chat_template_do_not_change_what_is_held_out(write
         assert run.start(file) == expected and not log_lines
 
 
-def test_changed_files_of_an_earlier_version_are_said_if_their_split_is_unknown(write, tmp_path, caplog):
+def test_changed_files_of_an_earlier_version_are_refused_if_their_split_is_unknown(write, tmp_path):
     files, data = [write(SUBJECTS), write(SUBJECTS[:50], "b.jsonl")], OmegaConf.create({"splits_string": "80,20,0"})
     splits = split_files(files, data, data.splits_string, 1)
-    for num_trained, num_warnings in ((120, 0), (100, 1)):
-        KeptPrompts(tmp_path / str(num_trained), True, writes=True, num_trained=num_trained).restored(
-            files, splits, data
-        )
-        assert len(caplog.messages) == num_warnings
+    KeptPrompts(tmp_path / "same", True, writes=True, num_trained=120).restored(files, splits, data)
+    with pytest.raises(ConfigError, match="did not record the validation set"):
+        KeptPrompts(tmp_path / "other", True, writes=True, num_trained=100).restored(files, splits, data)
 
 
 def test_named_files_of_held_out_prompts_stay_so_when_they_change(write, tmp_path, caplog):

@@ -63,10 +63,9 @@ def test_extra_keys_stay(record):
     assert with_prompt(record) == record
 
 
-def test_custom_role_stays_with_warning(log_lines):
+def test_custom_role_stays():
     record = {"messages": [{"role": "narrator", "content": "Night."}, {"role": "user", "content": "Hi"}]}
     assert with_prompt(record) == record
-    assert "has the role 'narrator'" in log_lines[0]
 
 
 def test_renamed_system_column_is_data():

@@ -49,11 +49,14 @@ def on_two_hosts(tmp_path, tiny_nemo):
 def test_replicas_without_a_shared_folder_end_with_a_model_and_the_whole_validation(on_two_hosts, tmp_path):
     (tmp_path / "1/scale.py").write_text("SCALE = 0.0\n")
     codes, (said, _) = on_two_hosts("train", f"{TRAIN} --run run")
+    assert codes == [2, 2] and "differ in the file scale.py (for reward.py:length):" in said, said
+    (tmp_path / "1/scale.py").write_text((tmp_path / "0/scale.py").read_text())
+    codes, (said, _) = on_two_hosts("train", f"{TRAIN} --run run")
     assert codes == [0, 0] and (tmp_path / "0/run/checkpoints/run.nemo").exists(), said
-    assert said.count("is not shared with") == said.count("differ in the file scale.py (for reward.py:length):") == 2
+    assert said.count("is not shared with") == 2
     assert "\n8 validation prompts" in said
     rewards = [line["reward"] for line in read(tmp_path / "0/run/rollouts/val_rank0.jsonl") if line["step"] == 0]
-    assert sorted(rewards) == [0] * 4 + [1] * 4
+    assert rewards == [1] * 8
     codes, outputs = on_two_hosts("train", f"{TRAIN} --run run --max-steps 2")
     assert codes == [2, 2] and "they do not have the checkpoint to resume from" in outputs[0], outputs
 
@@ -75,8 +78,8 @@ def test_a_job_that_would_lose_results_stops(on_two_hosts, tmp_path, command, fl
 def test_only_real_differences_are_named(on_two_hosts, tmp_path):
     write(tmp_path / "1/prompts.jsonl", [{"text": f"the quick dog {number}"} for number in range(40)])
     codes, (said, _) = on_two_hosts("generate", f"{SAMPLE} --output {tmp_path}/out.jsonl")
-    assert codes == [0, 0] and said.count("the hosts differ in the file prompts.jsonl:") == 2, said
-    assert len(read(tmp_path / "out.jsonl")) == 80 and "not shared" not in said
+    assert codes == [2, 2] and "the hosts differ in the file prompts.jsonl:" in said, said
+    assert not (tmp_path / "out.jsonl").exists() and "not shared" not in said
 
 
 def test_a_host_that_refuses_the_command_ends_the_other(on_two_hosts, tmp_path):

@@ -161,7 +161,9 @@ def test_columns_select_the_environment_and_the_tools(closing):
 
     assert names(environment="desk") == ["write", "clock"] and names(environment="riddle") == ["clock"]
     assert names(environment="desk", tools=["write"]) == names(environment="desk", tools=[pool.tools[0]]) == ["write"]
-    assert names(environment="desk", tools=["hammer"]) == ["write", "clock"] and not names(environment="desk", tools=[])
+    assert not names(environment="desk", tools=[])
+    with pytest.raises(ConfigError, match="names 'hammer', but the available tools are"):
+        names(environment="desk", tools=["hammer"])
     pool.drop_all()
     state = play(pool, "a", record={**CHAT, "environment": "desk"})
     assert (state.final_reward, type(state.restored()).__name__) == (2, "Desk") and "environment" not in state.columns

@@ -46,8 +46,10 @@ def test_64_hosts_take_linear_work_and_leave_nothing(tmp_path):
 
 def test_differences_name_the_hosts_and_the_file(tmp_path):
     reports, _ = compared(64, lambda rank: tmp_path, lambda rank: {"the file a.jsonl": rank > 50, "the setting x": 1})
-    (warning,) = reports[-1].warnings
-    assert "differ in the file a.jsonl:" in warning and "(node 51)" in warning and "and 8 more" in warning
+    (error,) = set(reports)
+    assert "differ in the file a.jsonl:" in error and "(node 51)" in error and "and 8 more" in error
+    reports, _ = compared(2, lambda rank: tmp_path, lambda rank: {"the setting x": rank})
+    assert "differ in the setting x:" in reports[-1].warnings[0]
 
 
 def test_a_private_folder_is_found_on_all_hosts(tmp_path, monkeypatch):

@@ -105,7 +105,7 @@ def test_failures_with_status_200_are_retried(cli, server, monkeypatch, failure)
 def test_only_known_finish_reasons_count_as_complete(cli, server):
     reasons = ["stop", None, "eos_token", "length", "model_length", "repetition"]
     server.answer = lambda request: reply("2", reasons[int(request["messages"][0]["content"][1])])
-    cli("generate", server.url, "--prompts chats.jsonl --output out.jsonl")
+    cli("generate", server.url, "--prompts chats.jsonl --max-length 8 --output out.jsonl")
     assert [line["finished"] for line in read("out.jsonl")] == [True] * 3 + [False] * 3
 
 

@@ -108,7 +108,7 @@ def test_every_prompt_is_counted_and_a_few_failures_are_tolerated(cli, server):
     prompts(100)
     answers = {0: error(400, "too long"), 1: reply("2", "length"), 2: reply("3"), 3: reply("3")}
     server.answer = lambda request: answers.get(number_of(request), reply("2"))
-    said = cli("generate", server.url, JOB, "--reward mine.py:even --keep 1 -n 16 --concurrency 2")
+    said = cli("generate", server.url, JOB, "--reward mine.py:even --keep 1 -n 16 --concurrency 2 --max-length 8")
     assert "100 prompts: 96 written, 2 unsolved, 1 truncated, 1 failed" in said and Path("out.jsonl.partial").exists()
     assert Counter(map(number_of, server.requests))[0] <= 2 * 4, "a bad prompt does not use up its 16 samples"
 

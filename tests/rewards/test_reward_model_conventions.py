@@ -318,17 +318,15 @@ def test_an_adapter_takes_the_tokenizer_of_its_base_revision(tmp_path, monkeypat
             by_name(tmp_path / "adapter", base_model="org/base@v2")
 
 
-def test_offline_an_adapter_warns_if_only_main_is_cached(tmp_path, monkeypatch, log_lines):
-    trained = save_adapter(tmp_path, task_type="SEQ_CLS")
-    expected = by_transformers(tmp_path / "base", without_template_bos, trained)
+def test_offline_an_adapter_is_refused_if_only_main_is_cached(tmp_path, monkeypatch):
+    save_adapter(tmp_path, task_type="SEQ_CLS")
     edit(tmp_path / "adapter/adapter_config.json", base_model_name_or_path="org/base", revision="v1")
     files = {file.name: file.read_bytes() for file in (tmp_path / "base").iterdir()}
     with hub_server.serving({"org/base": {"main": files, "v1": files}}, tmp_path / "cache", monkeypatch):
         for name in files:
             hf_hub_download("org/base", name)
-        with hub_server.offline(monkeypatch):
-            assert_only_rounding(by_name(tmp_path / "adapter"), expected, TINY_FORWARD)
-    assert any("revision v1 of org/base cannot be fetched and is not cached" in line for line in log_lines)
+        with hub_server.offline(monkeypatch), pytest.raises(ConfigError, match="org/base at revision v1, cannot be"):
+            by_name(tmp_path / "adapter")
 
 
 @pytest.mark.parametrize(("task", "message"), [(None, "without a head"), ("FEATURE_EXTRACTION", "SEQ_CLS")])

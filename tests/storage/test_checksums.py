@@ -74,7 +74,7 @@ def test_the_record_has_the_format_of_version_0_6():
     train("one", "out")
     record = json.loads((RUN / ".megatron-rs/outputs.json").read_text())
     assert [*record["written"].values()] == [[{".": sha256("one")}], [{"model.safetensors": sha256("exported one")}]]
-    assert [*record["sources"].values()] == [sha256("one")] * 2
+    assert [*record["sources"].values()] == [f"{sha256('one')} with the prompt of the flags"] * 2
 
 
 def test_an_edit_after_the_first_check_is_noticed_despite_equal_size_and_modification_time():

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
+from nemo_aligner.endpoints.refusals import RequestFailed
 from nemo_aligner.rewards.functions.call import wait_for
 from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.rewards.names import full_target
@@ -55,8 +56,9 @@ def record_of(row):
 
 
 def values(grader, responses, row=ROW, **options):
-    """The score and the details of each response."""
-    return loaded(grader, **options)([""] * len(responses), responses, records=[record_of(row)] * len(responses))
+    """The score and the details of each response; for one that stays unscored, None and the reason."""
+    found = loaded(grader, **options)([""] * len(responses), responses, records=[record_of(row)] * len(responses))
+    return [{"score": None, "unscored": str(each)} if isinstance(each, RequestFailed) else each for each in found]
 
 
 def scores(grader, responses, row=ROW, **options):

@@ -8,7 +8,8 @@ from omegaconf import DictConfig
 from nemo_aligner.chat.shared_prompt import SharedPrompt
 from nemo_aligner.convert.export.model_card import write_card
 from nemo_aligner.convert.export.modelfile import write_modelfile
-from nemo_aligner.convert.export.prompt import add_prompt, fitted_to
+from nemo_aligner.convert.export.options import PromptParts
+from nemo_aligner.convert.export.prompt import add_prompt, fitted_to, prompt_to_add
 from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.convert.original_files import CONFIG
 from nemo_aligner.errors import ConfigError
@@ -17,20 +18,21 @@ from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 
 
 def write_extras(
-    folder: Path, trained: DictConfig, prompt: SharedPrompt | None, has_chat_template: bool, archive: Path | None = None
+    folder: Path, trained: DictConfig, parts: PromptParts, has_chat_template: bool, archive: Path | None = None
 ) -> None:
-    """Write the model card and Ollama's Modelfile into an export, and build `prompt` into its chat template.
+    """Write the model card and Ollama's Modelfile into an export, and build the prompt into its chat template.
 
     The export must already have its configs and tokenizer. Adapters and reward models get no Modelfile.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
-        prompt: the prompt of training that the chat template is to add; None leaves the template unchanged.
+        parts: the parts of the prompt of training that the export carries.
         archive: has the tokenizer, if the export has none.
 
     Raises:
         ConfigError: if the chat template cannot add the prompt.
     """
+    prompt = prompt_to_add(trained, parts)
     facts, tokenizer = training_facts(trained), _tokenizer(archive or folder, is_needed=prompt is not None)
     if prompt is not None:
         add_prompt(folder, prompt := fitted_to(prompt, tokenizer), tokenizer)
@@ -41,7 +43,7 @@ def write_extras(
             # Ollama's clients cannot set template variables, and this is the only one that holds no user's text.
             plain = SharedPrompt(variables={key: facts[key] for key in facts.keys() & {"enable_thinking"}})
             write_modelfile(folder, prompt or plain, tokenizer, facts.get("sampling", {}))
-    write_card(folder, trained, prompt, tokenizer, has_chat_template)
+    write_card(folder, trained, prompt, tokenizer, has_chat_template, has_columns=parts != "none")
 
 
 def _tokenizer(path: Path, is_needed: bool) -> Any:

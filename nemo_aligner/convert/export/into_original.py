@@ -26,17 +26,18 @@ from nemo_aligner.convert.export.nemo_to_hf import (
     hf_tensors,
     stored_tokenizer,
 )
-from nemo_aligner.convert.export.prompt import prompt_to_add
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.safetensors_files import write_sharded
 from nemo_aligner.convert.export.stop_strings import add_stop_strings
 from nemo_aligner.convert.export.tokenizer import OF_MISTRAL_COMMON, restore_tokenizer, save_tokenizer
 from nemo_aligner.convert.fused_experts import joined
-from nemo_aligner.convert.hf_source import HFFolder, open_source, origin_of
+from nemo_aligner.convert.hf_source import HFFolder, open_source
 from nemo_aligner.convert.name_map import EMBEDDING, hf_names
 from nemo_aligner.convert.original_files import CONFIG, OriginalFiles, is_tokenizer_file, json_object
 from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD, SPARE_MODELFILE, appearing_at
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.hf_weights.files import Index
+from nemo_aligner.hf_weights.model_paths import origin_of
 from nemo_aligner.hf_weights.quantization import CONFIG_KEYS, MODELOPT_CONFIG, quantization_of
 from nemo_aligner.models.nlp.gpt.lora_settings import stored_lora_config
 from nemo_aligner.precision import Rounding
@@ -53,7 +54,7 @@ def export_into_original(
     lora_path: str | Path | None = None,
     all_stop_strings: bool = False,
     rounding: Rounding | None = None,
-    with_prompt: bool = False,
+    prompt_parts: PromptParts = "flags",
 ) -> None:
     """Write a copy of the Hugging Face folder `original` to `output_path`, with the archive's trained weights.
 
@@ -65,7 +66,7 @@ def export_into_original(
         lora_path: an archive of adapters to merge.
         all_stop_strings: write all of the run's stop strings into the generation config; see `add_stop_strings`.
         rounding: of trained weights that have a higher precision than the original's; see `export_rounding`.
-        with_prompt: make the chat template add the prompt of training.
+        prompt_parts: the parts of the prompt of training that the chat template adds.
 
     Raises:
         ConfigError: if the original is another model, in MXFP4 or a GGUF file, or as `nemo_to_hf.export`.
@@ -94,7 +95,7 @@ def export_into_original(
         _write_tokenizer(original, folder, tokenizer, is_own_template)
         of_run = cfg if lora_path is None else stored_lora_config(str(lora_path), "--lora")
         add_stop_strings(folder, of_run, tokenizer, all_stop_strings)
-        write_extras(folder, of_run, prompt_to_add(of_run, with_prompt), bool(tokenizer.chat_template))
+        write_extras(folder, of_run, prompt_parts, bool(tokenizer.chat_template))
         stored = source.files.tensors
         shapes, dtypes = ({name: getattr(each, part) for name, each in stored.items()} for part in ("shape", "dtype"))
         cast = Cast(lambda name: dtypes[_place_of(source, name)[0]], export_rounding(cfg, lora_path, rounding))

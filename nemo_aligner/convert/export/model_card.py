@@ -1,4 +1,4 @@
-"""Writes the model card of an export. The card has no text and no path from the user's data or prompts."""
+"""Writes the model card of an export. The card has no text and no path from the user's data."""
 
 import json
 from collections.abc import Collection, Mapping
@@ -12,9 +12,9 @@ from omegaconf import DictConfig
 from nemo_aligner.chat.shared_prompt import EXAMPLES, RAW_TEXT, SWITCH, SYSTEM, TOOLS, SharedPrompt
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.convert.card_metadata import LICENSE_KEYS, OUR_FACTS, SOURCE_CARD, is_our_card
+from nemo_aligner.convert.carried import STRINGS_OF_RUN
 from nemo_aligner.convert.export.modelfile import is_our_modelfile
 from nemo_aligner.convert.export.prompt import REPLACES_SYSTEM, VLLM_WITHOUT_THINKING
-from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
 from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.convert.original_files import GENERATION_CONFIG, json_object
 from nemo_aligner.convert.output_folder import CARD, MODELFILE, SPARE_CARD, SPARE_MODELFILE
@@ -34,7 +34,12 @@ _TOOL = {
 
 
 def write_card(
-    folder: Path, trained: DictConfig, added: SharedPrompt | None, tokenizer: Any, is_chat_model: bool
+    folder: Path,
+    trained: DictConfig,
+    added: SharedPrompt | None,
+    tokenizer: Any,
+    is_chat_model: bool,
+    has_columns: bool = True,
 ) -> None:
     """Write an export's model card as README.md, or as MODEL_CARD.md if the folder already has a README.
 
@@ -44,9 +49,13 @@ def write_card(
         trained: the config of the exported archive, or that of the adapters which are merged into it.
         added: the prompt of training, if the export's chat template adds it.
         tokenizer: the model's, in NeMo's wrapper; None if it cannot be loaded.
+        has_columns: whether the card carries the run's `--columns` template.
     """
     adds_prompt = added is not None and bool(added.parts())
     source, facts = json.loads(value_at(trained, SOURCE_CARD) or "{}"), training_facts(trained)
+    if not has_columns:
+        facts.pop("columns", None)
+    to_send = [name for name in facts.get("needs") or () if added is None or name not in added.parts()]
     if "rs" in trained and (source.get(OUR_FACTS, {}).get("method") or value_at(trained, WAS_FINE_TUNED)):
         facts["method"] += ", starting from an earlier fine-tuned version of the base model"
     if not source and (name := value_at(trained, "hf_base_model.name")):  # an archive from before 0.11.0
@@ -71,6 +80,7 @@ def write_card(
         base=base,
         license=", ".join(map(str, terms)) if isinstance(terms, list) else terms,
         adds_prompt=adds_prompt,
+        to_send=to_send,
         switch=SWITCH,
         replaces_system=added is not None and added.has_own_system and REPLACES_SYSTEM,
         without_thinking=facts.get("enable_thinking") is False,
@@ -80,7 +90,7 @@ def write_card(
         modelfile=any(is_our_modelfile(folder / name) for name in (MODELFILE, SPARE_MODELFILE)),
         tools=_tools(tokenizer, facts.get("needs") or ()),
         task=task,
-        prompt='"YOUR TEXT"' if is_reward_model else _example_prompt(facts, adds_prompt, is_chat_model),
+        prompt='"YOUR TEXT"' if is_reward_model else _example_prompt(to_send, is_chat_model),
         keywords='function_to_apply="none"' if is_reward_model else _sampling_arguments(facts),
         stop_strings_key=has_stop_strings and STRINGS_OF_RUN,
     )
@@ -121,11 +131,10 @@ def _tools(tokenizer: Any, needs: Collection[str]) -> dict[str, Any] | None:
     return {"arguments": json.dumps(arguments, indent=4), "are_text": are_text, "are_standard": "tools" in arguments}
 
 
-def _example_prompt(facts: Mapping[str, Any], adds_prompt: bool, is_chat_model: bool) -> str:
+def _example_prompt(needs: Collection[str], is_chat_model: bool) -> str:
     """Return the prompt that the model card's example gives to a text generation pipeline, as Python code."""
-    needs = facts.get("needs") or ()
     is_chat = is_chat_model and RAW_TEXT not in needs
-    return json.dumps(_placeholders(() if adds_prompt else needs) if is_chat else "YOUR TEXT")
+    return json.dumps(_placeholders(needs) if is_chat else "YOUR TEXT")
 
 
 def _sampling_arguments(facts: Mapping[str, Any]) -> str:

@@ -14,12 +14,12 @@ from typing import Any
 from nemo_aligner.chat.response_format import instruction_for
 from nemo_aligner.chat.shared_prompt import SharedPrompt
 from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
-from nemo_aligner.convert.export.stop_strings import STRINGS_OF_RUN
+from nemo_aligner.convert.carried import STRINGS_OF_RUN
 from nemo_aligner.convert.original_files import CONFIG, GENERATION_CONFIG, json_object
 from nemo_aligner.convert.output_folder import MODELFILE, SPARE_MODELFILE
 from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import log
+from nemo_aligner.log import log, note
 
 _HEADER = "# Convert this folder to model.gguf with llama.cpp, and then run: ollama create NAME -f Modelfile"
 _CHECKSUM = "# Written by megatron-rs, which never replaces this file once it is edited. Checksum: "
@@ -92,7 +92,7 @@ def mention_modelfile(folder: Path) -> None:
         ours = f"for this export's template and settings, see {SPARE_MODELFILE}" if has_ours else "no other is written"
         log.warning(f"your {MODELFILE} is unchanged; {ours}")
     elif (folder / SPARE_MODELFILE).exists():
-        log.warning(f"{SPARE_MODELFILE} is from an earlier export; this export's file is {MODELFILE}")
+        note(f"{SPARE_MODELFILE} is from an earlier export; this export's file is {MODELFILE}")
 
 
 def _with_checksum(content: bytes) -> bytes:

@@ -27,7 +27,7 @@ from nemo_aligner.convert.config_values import GLOBAL_HEAD_KEYS, ROPE_KEYS, flat
 from nemo_aligner.convert.export.config import restore_config, write_generation_config
 from nemo_aligner.convert.export.extras import write_extras
 from nemo_aligner.convert.export.merge_lora import lora_updates
-from nemo_aligner.convert.export.prompt import prompt_to_add
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.safetensors_files import write_sharded
 from nemo_aligner.convert.export.stop_strings import add_stop_strings
 from nemo_aligner.convert.export.tokenizer import restore_tokenizer, save_tokenizer
@@ -67,7 +67,7 @@ def export(
     tokenizer_path: str | Path | None = None,
     all_stop_strings: bool = False,
     rounding: Rounding | None = None,
-    with_prompt: bool = False,
+    prompt_parts: PromptParts = "flags",
 ) -> None:
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
@@ -78,7 +78,7 @@ def export(
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
     For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export;
-    see `export_rounding`. `with_prompt` has the chat template add the prompt of training; see `prompt_to_add`.
+    see `export_rounding`. For `prompt_parts`, see `prompt_to_add`.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
@@ -93,7 +93,6 @@ def export(
         cfg = archive.config()
         family = family_of(cfg, archive_path)
         trained = cfg if lora_path is None else stored_lora_config(lora_path, "--lora")
-        prompt = prompt_to_add(trained, with_prompt)
         if tokenizer_path is None:
             tokenizer = _copy_tokenizer(archive.folder, cfg.tokenizer, folder, archive_path)
         else:
@@ -121,7 +120,7 @@ def export(
             write_generation_config(folder, generation_config, original.of_model)
         if not _is_reward_model(cfg):
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
-        write_extras(folder, trained, prompt, bool(tokenizer.chat_template))
+        write_extras(folder, trained, prompt_parts, bool(tokenizer.chat_template))
         cast = Cast(functools.partial(_dtype_of, config), export_rounding(cfg, lora_path, rounding))
         _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
 

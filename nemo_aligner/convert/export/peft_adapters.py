@@ -12,6 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.chat.end_of_turn import end_of_turn
 from nemo_aligner.checkpoint.archive import opened
+from nemo_aligner.convert.carried import stop_strings_of
 from nemo_aligner.convert.export.extras import write_extras
 from nemo_aligner.convert.export.merge_lora import adapted_layers
 from nemo_aligner.convert.export.nemo_to_hf import (
@@ -21,9 +22,9 @@ from nemo_aligner.convert.export.nemo_to_hf import (
     merged_from,
     stored_tokenizer,
 )
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.prompt import prompt_to_add
 from nemo_aligner.convert.export.safetensors_files import write_sharded
-from nemo_aligner.convert.export.stop_strings import stop_strings_of
 from nemo_aligner.convert.export.tokenizer import save_tokenizer
 from nemo_aligner.convert.families import Family
 from nemo_aligner.convert.fused_experts import name_in_class
@@ -41,12 +42,12 @@ _MAY_HAVE_VISION = ("gemma3_text", "mistral", "ministral3", "qwen3_5_text", "qwe
 
 
 def export_adapters(
-    archive_path: str | Path, output_path: str | Path, precision: str = "32", with_prompt: bool = False
+    archive_path: str | Path, output_path: str | Path, precision: str = "32", prompt_parts: PromptParts = "flags"
 ) -> None:
     """Write the adapters in a `.nemo` archive as a folder of peft's.
 
     The folder appears at `output_path` once it is complete. `precision` ("32" or "bf16") is the dtype of its weights.
-    `with_prompt` adds a tokenizer whose chat template adds the prompt of training; see `prompt_to_add`.
+    If there is a prompt to add, the folder gets a tokenizer whose chat template adds it; see `prompt_to_add`.
 
     Raises:
         ConfigError: the input is not a complete archive of adapters, no family has such a model, or the output exists.
@@ -54,7 +55,7 @@ def export_adapters(
     output_path = Path(output_path)
     check_is_new(output_path)
     cfg, lora = stored_lora_config(archive_path, _KEY), stored_lora_settings(archive_path, _KEY)
-    family, prompt = matching_family(cfg, archive_path), prompt_to_add(cfg, with_prompt)
+    family, prompt = matching_family(cfg, archive_path), prompt_to_add(cfg, prompt_parts)
     tensors = dict(_tensors(str(archive_path), cfg, family))
     layers = lora.layer_selection and sorted(number - 1 for number in set(lora.layer_selection))
     modules: list[str] | str = sorted({name.split(".")[-3] for name in tensors})
@@ -89,7 +90,7 @@ def export_adapters(
         write_sharded(folder, shapes, PRECISIONS[precision], tensors.items(), name="adapter_model")
         if has_tokenizer := has_other_template(cfg) or prompt is not None or OmegaConf.select(cfg, HAD_PREAMBLE):
             _write_tokenizer(Path(archive_path), folder)
-        write_extras(folder, cfg, prompt, has_chat_template=True, archive=None if has_tokenizer else Path(archive_path))
+        write_extras(folder, cfg, prompt_parts, True, archive=None if has_tokenizer else Path(archive_path))
     if strings := stop_strings_of(cfg):
         log.warning(f"an adapter has no generation config; pass the stop strings of its run, {strings}, at inference")
 

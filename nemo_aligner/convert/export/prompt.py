@@ -1,4 +1,4 @@
-"""`--with-prompt`: writes an export's chat template so that it adds the prompt of training, and checks that."""
+"""Writes an export's chat template so that it adds the prompt of training, and checks that."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -7,9 +7,11 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from nemo_aligner.chat.preamble import PREAMBLE_MARK, with_preamble
+from nemo_aligner.chat.preamble import with_preamble
 from nemo_aligner.chat.shared_prompt import ADDED_PROMPT, RAW_TEXT, SWITCH, TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.chat.template import QUESTION, has_chat_template, template_of
+from nemo_aligner.convert.carried import Carried, prompt_in
+from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.original_files import OriginalFiles, write_files
 from nemo_aligner.data.nlp.prompt_tokens import begin_token_before, prompt_ids
 from nemo_aligner.errors import ConfigError, one_line
@@ -20,30 +22,35 @@ FLAG = "--with-prompt"
 REPLACES_SYSTEM = (
     'A client\'s system message replaces that of training, and many clients send "You are a helpful assistant." unasked'
 )
+_CAUTION = f"caution    {REPLACES_SYSTEM[0].lower()}{REPLACES_SYSTEM[1:]}; turn that off in the client"
+_WITHOUT = f"give --plain-prompt without {FLAG}, and have clients send the complete prompt"
 # vLLM's reasoning parsers read the variable from the request, and do not see that a chat template fixes it.
 VLLM_WITHOUT_THINKING = """--default-chat-template-kwargs '{"enable_thinking": false}'"""
 
 
-def prompt_to_add(trained: DictConfig, is_asked: bool) -> SharedPrompt | None:
+def prompt_to_add(trained: DictConfig, parts: PromptParts) -> SharedPrompt | None:
     """Return the prompt of training that an export's chat template is to add to each chat, or None for no addition.
 
-    A model that was converted from an export made with `--with-prompt` keeps that prompt, even without the flag.
+    A model that was converted from an export keeps the prompt of that export, unless `parts` is "none".
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
-        is_asked: whether `--with-prompt` is given.
 
     Raises:
-        ConfigError: if it is given, and the archive has no record of its prompt.
+        ConfigError: if `parts` is "all", and the archive has no record of its prompt.
     """
-    saved = trained.get(ADDED_PROMPT) or (trained.get(TRAINED_PROMPT) if is_asked else None)
-    if is_asked and saved is None:
+    if parts == "none":
+        return None
+    if parts == "flags" or trained.get(ADDED_PROMPT):
+        prompt = Carried.of_config(trained).prompt
+        return prompt if prompt.parts() or trained.get(ADDED_PROMPT) else None
+    if trained.get(TRAINED_PROMPT) is None:
         raise ConfigError(
             f"{FLAG}: the model has no record of its training prompt, which runs keep in their checkpoints and .nemo "
             "archives since version 0.11.0; give one of those, train an older run for one more step, or leave out "
             "the flag"
         )
-    return SharedPrompt.from_saved(saved)
+    return SharedPrompt.from_saved(trained[TRAINED_PROMPT])
 
 
 def fitted_to(prompt: SharedPrompt, tokenizer: Any) -> SharedPrompt:
@@ -74,7 +81,7 @@ def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
             f"and have clients send the complete prompt{other_fix}"
         )
     if not has_chat_template(tokenizer):
-        raise ConfigError(f"{FLAG}: the model has no chat template; leave out the flag")
+        raise ConfigError(f"the model has no chat template that could add its prompt; {_WITHOUT}")
     source = with_preamble(tokenizer.tokenizer.get_chat_template(), prompt)
     complete, variables = prompt.added_to([QUESTION], {})
     expected = prompt_ids(template_of(tokenizer).render(complete, options=variables), tokenizer)
@@ -85,13 +92,11 @@ def check_prompt(prompt: SharedPrompt, tokenizer: Any) -> None:
             )
         except Exception as error:  # a template is a program, and can raise anything
             raise ConfigError(
-                f"{FLAG}: the model's chat template fails with the prompt added ({one_line(str(error), 160)}); leave "
-                "out the flag"
+                f"the model's chat template fails with its prompt added ({one_line(str(error), 160)}); {_WITHOUT}"
             ) from None
         if tokenizer.text_to_ids(text) != expected:
             raise ConfigError(
-                f"{FLAG}: with this model's chat template, the export would not give the tokens of training; leave "
-                "out the flag, and have clients send the complete prompt"
+                f"with this model's chat template, the export would not give the tokens of training; {_WITHOUT}"
             )
 
 
@@ -106,66 +111,64 @@ def add_prompt(folder: Path, prompt: SharedPrompt, tokenizer: Any) -> None:
     write_files(folder, files.of_tokenizer)
 
 
-def warn_of_removal(output: Path) -> None:
-    """Warn if `output` holds an export whose chat template adds the prompt of training.
+def warn_of_removal(output: Path, added: SharedPrompt | None) -> None:
+    """Warn if `output` holds an export whose chat template adds a part of the prompt that `added` lacks.
 
-    Call it before that export is replaced by one without `--with-prompt`.
+    Call it before that export is replaced by one whose chat template adds `added`.
     """
-    templates = OriginalFiles.in_folders(None, output if output.is_dir() else None)
-    if any(PREAMBLE_MARK.encode() in content for content in templates.of_tokenizer.values()):
+    earlier = prompt_in(output) if output.is_dir() else None
+    if lost := earlier and [name for name in earlier.parts() if added is None or name not in added.parts()]:
         log.warning(
-            f"the export in {output} adds the prompt of training, but its replacement will not; to keep that, "
-            f"repeat {FLAG}"
+            f"the export in {output} adds {', '.join(lost)}, but its replacement will not; to keep that, repeat {FLAG}"
         )
 
 
-def usage_in_words(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
-    """Yield terminal lines that say which parts of the training prompt an export adds, or a client must send.
+def usage_in_words(prompt: SharedPrompt | None, added: SharedPrompt | None) -> Iterator[str]:
+    """Yield terminal lines that say which parts of the training `prompt` an export has `added`, or a client must send.
 
-    `is_added` is whether the export's chat template adds `prompt`. If the prompt turns thinking off, the lines also
-    name the flag that vLLM needs. Yields nothing if `prompt` is None, or if there is nothing to say.
+    If the prompt turns thinking off, the lines also name the flag that vLLM needs.
     """
-    if prompt is None:
-        return
-    if is_added:
-        parts = ", ".join(prompt.parts()) or "nothing, as the training rows share no prompt"
+    if added is not None:
+        parts = ", ".join(added.parts()) or "nothing, as the training rows share no prompt"
         yield f"prompt     the export's chat template adds to a client's message: {parts}"
-        yield from (f"{INDENT}the client still supplies {name} ({detail})" for name, detail in prompt.remarks.items())
-        if prompt.parts():
+        if added.parts():
             yield f"{INDENT}the template variable {SWITCH}=true turns the addition off"
-        if prompt.has_own_system:
-            yield f"caution    {REPLACES_SYSTEM[0].lower()}{REPLACES_SYSTEM[1:]}; turn that off in the client"
-    elif needs := [*prompt.needs_in_words()]:
-        yield "prompt     besides its own message, a client must send the prompt of training, which has"
+        if added.has_own_system:
+            yield _CAUTION
+    if prompt is not None and (needs := [*prompt.needs_in_words(added)]):
+        yield "prompt     besides its own message, a client must send these parts of the prompt of training:"
         yield from (f"{INDENT}- {line}" for line in needs)
         if prompt.obstacles:
             yield f"{INDENT}{FLAG} cannot build this prompt into an export; the run's report shows how to send it"
-        elif prompt.parts():
+        elif _flag_adds_more(prompt, added):
             yield f"{INDENT}an export with {FLAG} adds what all rows share, so that clients need not send it"
-    if prompt.variables.get("enable_thinking") is False:
+    if (known := prompt or added) is not None and known.variables.get("enable_thinking") is False:
         yield "vLLM       with --reasoning-parser, also pass this flag, or replies can have no content:"
         yield INDENT + VLLM_WITHOUT_THINKING
 
 
-def usage_in_brief(prompt: SharedPrompt | None, is_added: bool) -> Iterator[str]:
-    """Yield one line for each thing that a client of the trained model could get wrong without noticing it."""
-    if prompt is None:
+def usage_in_brief(trained: DictConfig, parts: PromptParts) -> Iterator[str]:
+    """Yield one line for each thing that a client of a run's model could get wrong without noticing it."""
+    if (prompt := SharedPrompt.from_saved(trained.get(TRAINED_PROMPT))) is None:
         return
-    if needs := [*prompt.remarks] if is_added else [*prompt.parts(), *prompt.obstacles, *prompt.remarks]:
-        can_add = prompt.parts() and not (is_added or prompt.obstacles)
-        advice = f", or export with {FLAG}" if can_add else ""
+    added = prompt_to_add(trained, parts)
+    if needs := prompt.needs(added):
+        advice = f", or export with {FLAG}" if _flag_adds_more(prompt, added) else ""
         yield f"prompt     as in training, a client must also send {', '.join(needs)}; see the report{advice}"
-    if is_added and prompt.has_own_system:
-        yield f"caution    {REPLACES_SYSTEM[0].lower()}{REPLACES_SYSTEM[1:]}; turn that off in the client"
+    if added is not None and added.has_own_system:
+        yield _CAUTION
     if prompt.variables.get("enable_thinking") is False:
         yield f"vLLM       with --reasoning-parser, replies can have no content unless you add {VLLM_WITHOUT_THINKING}"
 
 
-def mention_usage(trained: DictConfig, is_asked: bool) -> None:
-    """Log the prompt that an export's chat template adds, or else the prompt that a client must send.
+def mention_usage(trained: DictConfig, parts: PromptParts) -> None:
+    """Log the parts of the prompt that an export's chat template adds, and those that a client must send.
 
-    `trained` is the config of the exported archive or adapters, and `is_asked` is whether `--with-prompt` is given.
+    `trained` is the config of the exported archive or adapters.
     """
-    added = prompt_to_add(trained, is_asked)
-    for line in usage_in_words(added or SharedPrompt.from_saved(trained.get(TRAINED_PROMPT)), added is not None):
+    for line in usage_in_words(SharedPrompt.from_saved(trained.get(TRAINED_PROMPT)), prompt_to_add(trained, parts)):
         note(line)
+
+
+def _flag_adds_more(prompt: SharedPrompt, added: SharedPrompt | None) -> bool:
+    return not prompt.obstacles and bool(prompt.needs(added).keys() - prompt.remarks.keys())

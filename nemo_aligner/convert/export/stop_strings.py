@@ -9,21 +9,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 from transformers import AutoConfig, GenerationConfig
 
-from nemo_aligner.generation.ends import ANY_START, END_OF_DOCUMENT
-from nemo_aligner.literal_text import unprotected
+from nemo_aligner.convert.carried import STRINGS_OF_RUN, stop_strings_of
 from nemo_aligner.log import log
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import IDS_OF_STOP_STRINGS
-
-STRINGS_OF_RUN = "stop_strings_of_run"  # key of the run's own stop strings that `eos_token_id` does not cover
-
-
-def stop_strings_of(trained: DictConfig) -> list[str]:
-    """Return the stop strings that a run sampled with, from its archive's model config, without the built-in ones."""
-    given = OmegaConf.select(trained, "rs.sampling_params.end_strings") or ()
-    return [unprotected(text) for text in given if text not in ("", END_OF_DOCUMENT, ANY_START)]
 
 
 def add_stop_strings(folder: Path, trained: DictConfig, tokenizer: Any, with_all: bool = False) -> None:

@@ -11,6 +11,7 @@ from omegaconf import DictConfig
 
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT, SharedPrompt
 from nemo_aligner.convert.card_metadata import OUR_FACTS, SOURCE_CARD
+from nemo_aligner.convert.carried import Carried
 from nemo_aligner.convert.export.sampling import suggested_sampling
 from nemo_aligner.rewards.names import MEASURES, short_name
 from nemo_aligner.settings import value_at
@@ -22,7 +23,7 @@ def training_facts(trained: DictConfig) -> dict[str, Any]:
     """Return the facts about a model's training that its model card shows; empty if no training is recorded.
 
     The keys are `method`, `scores`, `sampling` and `needs` (the parts of the training prompt, such as a system
-    message); and where they apply, `reward` and `enable_thinking`.
+    message); and where they apply, `reward`, `enable_thinking`, and `stop_strings` and `columns` as in `Carried`.
 
     Args:
         trained: the config of the exported archive, or that of the adapters which are merged into it.
@@ -31,6 +32,7 @@ def training_facts(trained: DictConfig) -> dict[str, Any]:
         return json.loads(value_at(trained, SOURCE_CARD) or "{}").get(OUR_FACTS, {})
     prompt = SharedPrompt.from_saved(trained.get(TRAINED_PROMPT))
     thinks, reward = prompt and prompt.variables.get("enable_thinking"), _reward(trained)
+    carried = Carried.of_config(trained)
     return {
         "method": _method(trained),
         "scores": json.loads(trained.get(SCORES) or "[]") if prompt else [],
@@ -38,6 +40,8 @@ def training_facts(trained: DictConfig) -> dict[str, Any]:
         "needs": None if prompt is None else [*prompt.parts(), *prompt.obstacles, *prompt.remarks],
         **({"reward": reward} if reward else {}),
         **({"enable_thinking": thinks} if isinstance(thinks, bool) else {}),
+        **({"stop_strings": carried.stop_strings} if carried.stop_strings else {}),
+        **({"columns": carried.columns} if carried.columns else {}),
     }
 
 

@@ -26,7 +26,7 @@ from nemo_aligner.data.nlp.held_out import KeptPrompts, split_files
 from nemo_aligner.data.nlp.samplers import RandomBatchSampler, SequentialBatchSampler
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.layers.masks import attention_mask_and_position_ids, blocked_later
-from nemo_aligner.log import log
+from nemo_aligner.log import log, note
 
 # ---- datasets
 
@@ -86,7 +86,7 @@ def build_train_valid_test_datasets(
         )
     check_split_names(data_prefix)
     if splits_string is not None:
-        log.warning("model.data.splits_string is ignored, because model.data.data_prefix names each split's files")
+        note("model.data.splits_string is ignored, because model.data.data_prefix names each split's files")
     parts = {
         name: open_parts(files, impl_of(name, cfg.data, data_impl), cfg.data) for name, files in data_prefix.items()
     }
@@ -276,7 +276,7 @@ def build_dataloader(
             f"{data_parallel_size}"
         )
     if not use_random_sampler and len(dataset) <= gbs - mbs * data_parallel_size:  # more than a batch is missing
-        log.warning(f"the validation set has {len(dataset)} prompts, fewer than the {gbs} of a pass; all are used")
+        note(f"the validation set has {len(dataset)} prompts, fewer than the {gbs} of a pass; all are used")
     seed = None if DataSettings.view(cfg.model.data).in_order else cfg.model.seed
     sampler_class = partial(RandomBatchSampler, seed=seed) if use_random_sampler else SequentialBatchSampler
     num_workers = cfg.model.data.num_workers

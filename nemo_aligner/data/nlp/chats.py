@@ -9,7 +9,7 @@ from typing import Any
 from nemo_aligner.chat.messages import REASONING_PARTS, TEXT_PARTS, ThinkTags
 from nemo_aligner.chat.python_text import python_literal
 from nemo_aligner.chat.reasoning import reasoning_of
-from nemo_aligner.log import log, warn_once
+from nemo_aligner.log import warn_once
 
 _ROLES = {
     "user": ("user", "human", "prompter", "person", "customer", "question", "instruction", "input", "usr", "q"),
@@ -183,7 +183,7 @@ def _message(message, is_filled: bool) -> dict:
         raise ValueError(f"{message!r:.80} is not a chat message; {_AS_MESSAGE}")
     if calls:
         found["tool_calls"] = [_call(without_nulls(call) if is_filled else call) for call in calls]
-    return {**found, "role": role or _custom_role(name), "content": content}
+    return {**found, "role": role or name, "content": content}
 
 
 def _listed(calls: object) -> list:
@@ -200,15 +200,6 @@ def _are_parts(content: list[dict], role: str | None) -> bool:
 
 def _text_of(part: dict) -> str:
     return str(part.get("text") or part.get("value") or "")
-
-
-@functools.lru_cache(maxsize=1024)  # warns once for each role
-def _custom_role(name: str) -> str:
-    log.warning(
-        f"a chat message has the role {name!r:.40}; unless the chat template defines it, call it user, assistant, "
-        "system or tool"
-    )
-    return name
 
 
 def _joined(parts: list[dict]) -> str:

@@ -17,7 +17,8 @@ from nemo_aligner.data.nlp.original_columns import TASK_INDEX
 from nemo_aligner.data.nlp.prompt_records import PROMPT_KEYS, RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.settings import DataSettings
-from nemo_aligner.log import log, note
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.log import note
 from nemo_aligner.terminal import counting
 
 _VERSIONS = "versions.json"
@@ -207,7 +208,7 @@ class KeptPrompts:
         """
         lacks_record = self._is_resumed and not self._has_begun and DataSettings.view(data).splits_string is not None
         if lacks_record and self._num_trained != sum(len(split[0]) for split in splits):
-            log.warning(
+            raise ConfigError(
                 f"{', '.join(file.path for file in files)}: changed since the run began. The release that started it "
                 "did not record the validation set, which may now be trained on; restore the files, or start a new run"
             )
@@ -231,7 +232,7 @@ class KeptPrompts:
         now = [_digests(each, 0, prompt).tolist() for each in records]
         if before == now:
             return chosen
-        log.warning(
+        note(
             f"{', '.join(file.path for file in files)}: changed since the run began, or this version reads it "
             f"differently; the original validation set (in {self._folder}) stays held out, and all other prompts are "
             "trained on"
@@ -269,7 +270,7 @@ class KeptPrompts:
         changed = [path for path in by_path if by_path[path].fingerprint_like(before.get(path)) != before.get(path)]
         if not changed:
             return whole
-        log.warning(
+        note(
             f"{', '.join(changed)}: changed since the run began; it keeps its original validation set (in "
             f"{self._folder}) and does not train on it"
         )

@@ -42,6 +42,7 @@ _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
 AnswerMarks = tuple[str, str, str]  # see `ChatTemplate.answer_marks`
 
 
+PROMPT_COLUMNS = frozenset(("text", "system", "system_prompt", *CHATS, *_QUESTIONS, *_BEFORE, *_BEHIND))
 KNOWN = frozenset(
     name.partition(".")[0]
     for names in (("text", "label", "history"), CHATS, _QUESTIONS, _BEFORE, _BEHIND, _ANSWERS, RESPONSES, _SOLUTIONS)

@@ -4,13 +4,15 @@ All raise ValueError with the problem and its fix, without the place.
 """
 
 import dataclasses
-import re
+import functools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.chat.response_format import with_instruction
+from nemo_aligner.chat.shared_prompt import SharedPrompt
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
 from nemo_aligner.data.nlp.choices import may_be_option
@@ -44,7 +46,6 @@ _SYSTEM = ("system", "system_prompt")
 _OF_TEMPLATE = ("tools", "chat_template_kwargs")  # columns that chat templates ask for
 PROMPT_KEYS = ("text", "messages", *_OF_TEMPLATE)  # what determines the prompt
 RESPONSE_KEYS = ("response", "completion", "response_tokens", "finished", "reward", "score")
-_ESCAPED_BY_MISTAKE = re.compile(r"[\a\b\f\v]")  # as by \alpha, \boxed, \frac and \vec in YAML's double quotes
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,7 @@ class RecordForm:
         response_format: the JSON Schema that the system message asks for, as text; "" without one.
         labelled_column: the ClassLabel column of the references, if its rows without a label are left out.
         answer_marks: of the model's chat template, at which a whole chat in raw text is split; see `read_form`.
+        added_prompt: the example turns and the wording that all chats get, from `SharedPrompt.saved`; "" without any.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -84,6 +86,7 @@ class RecordForm:
     whole_lists: bool = field(default=False, repr=False)
     every_turn: bool = field(default=False, repr=False)
     answer_marks: AnswerMarks | None = field(default=None, repr=False)
+    added_prompt: str = field(default="", repr=False)
 
     def identity(self) -> dict[str, object]:
         """Return what saved responses depend on, by the fields' names.
@@ -93,7 +96,13 @@ class RecordForm:
         """
         in_repr = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
         added = "chat_template_kwargs", "response_format", "labelled_column", "every_turn", "answer_marks"
-        return in_repr | {name: getattr(self, name) or None for name in added}
+        return in_repr | {name: getattr(self, name) or None for name in (*added, "added_prompt")}
+
+    def with_settings(self, settings: Mapping[str, Any]) -> "RecordForm":
+        """Return a copy with these settings of `model.data` in place of its own. Other keys are ignored."""
+        data: Any = {each.name: settings[each.name] for each in dataclasses.fields(self) if each.name in settings}
+        other = RecordForm.of(data)
+        return replace(self, **{name: getattr(other, name) for name in data})
 
     def open(self, path: str) -> RecordFile:
         """Return the rows of a file that are read in this form. Raises ConfigError as `RecordFile` does."""
@@ -109,12 +118,6 @@ class RecordForm:
         """That of `model.data`."""
         settings = DataSettings.view(data)
         pairs, marks = _column_pairs(settings.columns), unprotected([*(settings.answer_marks or ())])
-        for key, text in (("system_prompt", settings.system_prompt), *((f"columns.{k}", x) for k, x in pairs)):
-            if found := _ESCAPED_BY_MISTAKE.search(str(text)):
-                warn_once(
-                    f"model.data.{key} has the control character {found[0]!r}; for a backslash, write two of them "
-                    "within YAML's double quotes"
-                )
         return cls(
             pairs,
             unprotected(settings.system_prompt),
@@ -132,6 +135,7 @@ class RecordForm:
             response_format=saved_schema(data),
             labelled_column=unprotected(settings.labelled_column) or None,
             answer_marks=(marks[0], marks[1], marks[2]) if marks else None,
+            added_prompt=settings.added_prompt or "",
         )
 
     def mapped(self, row: dict) -> dict:
@@ -176,6 +180,7 @@ class RecordForm:
 
 
 AS_IT_IS = RecordForm()
+_saved_prompt = functools.cache(SharedPrompt.from_saved)
 
 
 def _column_pairs(columns: object) -> tuple[tuple[str, str], ...]:
@@ -300,7 +305,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         others[name] = originals.pop(name)  # scripts find it in records under its own name
     others |= {ORIGINAL: originals} if originals and form.keeps_originals else {}
     if isinstance(prompt, str):
-        check_raw_text(prompt, form.system_prompt, form.chat_template_kwargs or variables)
+        check_raw_text(prompt, form.system_prompt, form.chat_template_kwargs or variables, form.added_prompt)
         if form.response_format:
             note_once("format     the schema checks the answers, but is not added to raw text; ask for it there")
         return {"text": prompt, **others}, reading
@@ -315,6 +320,8 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         reading = replace(
             reading, columns=(*(key for key in system_keys if record.get(key) == system), *reading.columns)
         )
+    if (added := _saved_prompt(form.added_prompt)) is not None:
+        prompt, _ = added.added_to(prompt, {})
     if form.response_format:
         prompt = with_instruction(prompt, form.response_format)
     if kwargs := with_defaults(tools.get("chat_template_kwargs"), form.chat_template_kwargs) | variables:
@@ -322,14 +329,15 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
     return {"messages": prompt, **others, **tools}, reading
 
 
-def check_raw_text(text: str, system_prompt: str | None, variables: object) -> None:
+def check_raw_text(text: str, system_prompt: str | None, variables: object, added_prompt: str = "") -> None:
     """Raise ConfigError if a prompt that reaches the model as this raw text would lose what was given with it."""
     is_dropped = bool(system_prompt) and str(system_prompt).strip() not in text
-    if is_dropped or variables:
+    given = {"the system prompt": is_dropped, "chat_template_kwargs": variables, "the model's prompt": added_prompt}
+    for name in filter(given.get, given):
         raise ConfigError(
-            f"{'the system prompt' if is_dropped else 'chat_template_kwargs'} cannot apply to a prompt that is raw "
-            "text or in a chat template already; leave that out, or, for a model with a chat template, make a question "
-            "in the column `text` a message with --columns '{messages: text}'"
+            f"{name} cannot apply to a prompt that is raw text or in a chat template already; leave that out (with "
+            "--plain-prompt if the model carries it), or, for a model with a chat template, make a question in the "
+            "column `text` a message with --columns '{messages: text}'"
         )
 
 

@@ -8,7 +8,6 @@ from sentencepiece import SentencePieceProcessor
 from transformers import PreTrainedTokenizerBase
 
 from nemo_aligner.chat.messages import tools_of
-from nemo_aligner.chat.shared_prompt import as_served
 from nemo_aligner.chat.template import has_chat_template, template_of
 from nemo_aligner.chat.tokens import decode, encode
 from nemo_aligner.data.nlp.original_columns import user_columns
@@ -109,8 +108,7 @@ def text_of_record(record: dict, tokenizer) -> str:
         )
     template = template_of(tokenizer)
     template.warn_of_dropped_text(record["messages"])
-    messages, variables = as_served(tokenizer, record["messages"], record.get("chat_template_kwargs"))
-    text = template.render(messages, tools_of(record), variables)
+    text = template.render(record["messages"], tools_of(record), record.get("chat_template_kwargs"))
     check_columns_are_passed(record, template, text)
     return text
 

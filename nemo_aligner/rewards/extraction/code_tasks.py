@@ -133,7 +133,15 @@ def with_earlier_names(code: str, earlier_blocks: Sequence[str]) -> str:
 
 def imported_modules(code: str) -> set[str]:
     """Return the top-level modules that Python code imports anywhere."""
-    nodes = [node for each in statements(code) for node in ast.walk(each)]
+    return _modules_of([node for each in statements(code) for node in ast.walk(each)])
+
+
+def required_modules(code: str) -> set[str]:
+    """Return the top-level modules that Python code imports unconditionally, at its own top level."""
+    return _modules_of(statements(code))
+
+
+def _modules_of(nodes: Sequence[ast.AST]) -> set[str]:
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module and not node.level]
     return {name.partition(".")[0] for name in names}

@@ -6,6 +6,7 @@ import json
 import logging
 import re
 import socket
+import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -15,6 +16,7 @@ import joblib
 from pydantic import Field, PositiveInt
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.endpoints.refusals import CRASHED, RequestFailed
 from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.extraction import code_tasks
 from nemo_aligner.rewards.extraction.answers import Reply, replies
@@ -24,6 +26,7 @@ from nemo_aligner.rewards.extraction.wrappers import code_within_tags
 from nemo_aligner.rewards.graders import sandbox
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.sandbox import Launcher
+from nemo_aligner.workers.failure import Failure
 
 _DEFINITION = re.compile(r"^\s*(?:async +def|def|class)\s", re.MULTILINE)
 _CHECK = re.compile(r"^[^#\n]*(?:assert|\b(?:raises?|fail|exit)\b)", re.MULTILINE)
@@ -37,6 +40,10 @@ def check(candidate):
 """
 _LONGEST_OUTPUT = 10 * 2**20
 _FEWEST_FAILED = 5  # responses with one import, before that import is tried by itself
+_INSTALL = (
+    "install it as a package, since your project's modules and editable installs are hidden there; a large package may "
+    "need a higher memory_mb"
+)
 _BUSY = 10  # times the processor time may pass until it is had
 
 
@@ -92,11 +99,11 @@ class PassesTests(Grader):
 
     async def __call__(
         self, responses, tests, entry_point=None, prompts=None, records=None, finished=None
-    ) -> list[float | None]:
+    ) -> list[float | Exception | None]:
         given = replies(responses, prompts, records, [False] * len(responses) if finished is None else finished)
         names = [None] * len(responses) if entry_point is None else entry_point
         jobs = enumerate(zip(given, tests, names, strict=True))
-        rewards: list[float | None] = [None] * len(responses)
+        rewards: list[float | Exception | None] = [None] * len(responses)
 
         async def work() -> None:
             launchers = _Launchers(Launcher(self.sandbox == "none"), Launcher(self.sandbox == "none"))
@@ -109,7 +116,9 @@ class PassesTests(Grader):
 
     async def _passes(
         self, launchers: _Launchers, reply: Reply, tests: str | list, entry_point: str | None
-    ) -> float | None:
+    ) -> float | Exception | None:
+        if isinstance(tests, str) and (lack := await self._missing_module(launchers.solution, tests, reply.record)):
+            return lack
         stub = code_tasks.prompt_code(reply.question, entry_point)
         reply = reply._replace(said=code_within_tags(reply.said))
         code = code_tasks.in_open_block(reply.question, reply.said) or _code(reply, is_program=isinstance(tests, list))
@@ -131,27 +140,40 @@ class PassesTests(Grader):
         except asyncio.TimeoutError:
             return 0.0
         if reward == 0:
-            await self._check_imports(launchers.solution, code, tests if isinstance(tests, str) else "")
+            await self._check_imports(launchers.solution, code)
         return reward
 
     @cached_property
+    def _can_import(self) -> dict[str, bool]:
+        """Whether the sandbox has a module, for those that tests have imported so far."""
+        return dict.fromkeys(["solution", *sys.stdlib_module_names], True)
+
+    async def _missing_module(self, launcher: Launcher, tests: str, record: Mapping) -> RequestFailed | None:
+        """Return the failure for a response whose tests cannot run, as the sandbox lacks a module that they import."""
+        for module in sorted(code_tasks.required_modules(code_tasks.with_setup(tests, record))):
+            if module not in self._can_import:
+                self._can_import[module] = await self._output(launcher, f"import {module}", "") is not None
+            if not self._can_import[module]:
+                reason = f"{CRASHED}the tests import {module}, which fails in the code sandbox; {_INSTALL}"
+                return RequestFailed(Failure("rejected", reason))
+        return None
+
+    @cached_property
     def _failures(self) -> Counter[str]:
-        """The number of failed responses, by the modules that they or their tests import."""
+        """The number of failed responses, by the modules that they import."""
         return Counter()
 
-    async def _check_imports(self, launcher: Launcher, code: str, tests: str) -> None:
+    async def _check_imports(self, launcher: Launcher, code: str) -> None:
         """Count the imports of a failed response. Try a module that keeps occurring, and warn if that fails."""
-        for module in sorted({*code_tasks.imported_modules(code), *code_tasks.imported_modules(tests)} - {"solution"}):
+        for module in sorted(code_tasks.imported_modules(code)):
             self._failures[module] += 1
             if (
                 self._failures[module] == _FEWEST_FAILED
                 and await self._output(launcher, f"import {module}", "") is None
             ):
                 warn_once(
-                    f"`import {module}` fails in the code sandbox, and {_FEWEST_FAILED} responses whose code or tests "
-                    "need it have scored 0. Install it as a package, since your project's modules and editable "
-                    "installs are hidden there, or tell the model which packages it may use. A large package may need "
-                    "a higher memory_mb"
+                    f"`import {module}` fails in the code sandbox, and {_FEWEST_FAILED} responses that need it have "
+                    f"scored 0. Tell the model which packages it may use, or {_INSTALL}"
                 )
 
     async def _prints_all(self, launcher: Launcher, code: str, tests: list[tuple[str, str]]) -> float:

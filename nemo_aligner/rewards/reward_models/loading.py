@@ -24,7 +24,6 @@ from nemo_aligner.hf_weights.models import (
     read_model_config,
 )
 from nemo_aligner.hf_weights.quantization import quantization_of
-from nemo_aligner.log import log
 
 # Checkpoints often keep these from pretraining, or as tables. No classification head reads them.
 _LEFT_OVER = re.compile(
@@ -140,20 +139,6 @@ class RewardModelFiles:
     def _revision_of(self, source: str) -> dict[str, str]:
         return {"revision": self._revision} if self._revision and source == self._base else {}
 
-    def _drop_unavailable_revision(self) -> None:
-        """Fall back to the base model's `main` branch, with a warning, if its revision is not available but `main` is.
-
-        Offline, the cache may have only `main`. A revision that the Hub lacks stays an error.
-        """
-        if not self._revision or self._has("config.json", self._base, self._revision):
-            return
-        if self._has("config.json", self._base):
-            log.warning(
-                f"revision {self._revision} of {self._base} cannot be fetched and is not cached, so the cached main "
-                "branch is used; the rewards are wrong if the two differ. Run the command once online to fetch it"
-            )
-            self._revision = None
-
     def _read_adapter(self, base_model: str | None) -> None:
         adapter = read_adapter(self._source)
         config = adapter.config
@@ -167,7 +152,6 @@ class RewardModelFiles:
             )
         self._base, self._revision = str(Path(config.base_model_name_or_path).expanduser()), config.revision
         self._adapter = adapter
-        self._drop_unavailable_revision()
 
     def _fit_labels_to_adapter(self, weights: Mapping[str, torch.Tensor]) -> None:
         """Set the config's `num_labels` to the size of the adapter's head, which the base model's config does not know.

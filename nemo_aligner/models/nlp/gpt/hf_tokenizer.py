@@ -15,7 +15,6 @@ from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedTokenizerFast
 
 from nemo_aligner.chat.preamble import split_preamble
-from nemo_aligner.chat.shared_prompt import ADDED_PROMPT
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
@@ -23,7 +22,7 @@ from nemo_aligner.models.nlp.gpt.folder_tokenizer import read_tokenizer
 # config key -> the file name that transformers expects
 FILES = {"tokenizer_json": "tokenizer.json", "tokenizer_config_json": "tokenizer_config.json"}
 _DROPPED_KEYS = ("add_prefix_space", "auto_map")  # they would replace what tokenizer.json describes
-# In an export's generation config: the EOS ids that stand for stop strings, which our commands take from --end.
+# In an export's generation config: the EOS ids that stand for stop strings, which our commands apply as strings.
 IDS_OF_STOP_STRINGS = "stop_string_token_ids"
 MEMBER = "nemo:"  # prefix in a config for the name of a file in its own archive
 
@@ -126,8 +125,7 @@ def set_end_ids(tokenizer, model_cfg: Mapping) -> None:
 def load_tokenizer(path: str | Path | None):
     """A policy's tokenizer without the policy, in NeMo's wrapper (`eos_id`, `vocab_size`, `ids_to_text`, ...).
 
-    It has `end_ids`; see `set_end_ids`. Its chat template is plain; `had_preamble` says whether the model's adds a
-    prompt.
+    It has `end_ids`; see `set_end_ids`. Its chat template is plain, without the prompt that an export's adds.
 
     Args:
         path: a `.nemo` archive, or the folder it was extracted to, of which only the config and the tokenizer's files
@@ -155,10 +153,8 @@ def _load_hf_folder(folder: Path):
     files = {"hf_generation_config": folder / "generation_config.json", "hf_config": folder / "config.json"}
     try:
         with tempfile.TemporaryDirectory() as packed:
-            _, prompt = split_preamble((original := read_tokenizer(folder)).chat_template)
-            pack_tokenizer(original, packed)
+            pack_tokenizer(read_tokenizer(folder), packed)
             tokenizer = _from_hf_folder(packed)
-        tokenizer.had_preamble = prompt is not None
         set_end_ids(tokenizer, {key: json.loads(file.read_text()) for key, file in files.items() if file.is_file()})
         return tokenizer
     except ConfigError:
@@ -187,7 +183,6 @@ def _load_from_archive(path: Path):
         paths = {key: archive.folder / name for key, name in members.items()}
         tokenizer = _from_packed_files(paths) if cfg.get("files") else _from_sentencepiece(cfg, paths["model"])
     set_end_ids(tokenizer, model_cfg)
-    tokenizer.had_preamble = bool(model_cfg.get(ADDED_PROMPT))
     return tokenizer
 
 

@@ -180,6 +180,7 @@ class MegatronGPTRewardModel(MegatronGPTModel, SupervisedInterface, Inferrable):
         lost = [key for key in missing if not key.startswith("rm_head.")]
         if lost:
             raise ValueError(f"the checkpoint lacks {len(lost)} parameters of the reward model, among them {lost[0]}")
+        self.has_random_head = bool(missing)
         if missing:
             log.warning("the checkpoint has no reward head: the head keeps its random initial weights")
         if unexpected:

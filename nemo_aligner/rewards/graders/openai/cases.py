@@ -32,12 +32,20 @@ class Grade:
             it looks like a mistake, such as a NameError. "type": a TypeError or AttributeError, which can be either.
             "sandbox": the code has tried something that is forbidden.
         missing: in a dry run, the path of the key on which Python code has failed, from "sample" or "item".
+        fault: whose failure it is. "response": it lacks what a template reads, and scores 0. "judge": a model grader's
+            reply has no result. "grader": its code has crashed, or the row lacks a variable.
     """
 
     score: float | None = None
     error: str = ""
     cause: Literal["answer", "code", "type", "sandbox"] = "answer"
     missing: Sequence[str] = ()
+    fault: Literal["response", "judge", "grader"] = "grader"
+
+    @classmethod
+    def without(cls, error: str, namespace: str) -> "Grade":
+        """Return the result of a part whose template names a variable that `sample` or `item` lacks."""
+        return cls(error=error, fault="response" if namespace == "sample" else "grader")
 
 
 def sample_of(response: str, references: Sequence[str] = ()) -> dict[str, Any]:

@@ -48,7 +48,7 @@ class Comparison(Part):
         try:
             text, reference = (template.fill(case) for template in self.templates)
         except MissingVariable as error:
-            return Grade(error=str(error))
+            return Grade.without(str(error), error.namespace)
         return Grade(float(self._measure(text, reference)))
 
 

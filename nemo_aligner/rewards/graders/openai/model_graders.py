@@ -75,15 +75,18 @@ class ModelGrader(Part):
         try:
             texts = tuple(template.fill(case) for template in self.templates)
         except MissingVariable as error:
-            return Grade(error=str(error))
+            return Grade.without(str(error), error.namespace)
         chat = [{"role": role, "content": text} for role, text in zip(self._roles, texts, strict=True)]
         reply = await self._ask(chat, texts)
         if reply.finish_reason in _CUT_OFF:
-            return Grade(error="the model's reply was truncated; raise sampling_params.max_completions_tokens")
+            error_text = "the model's reply was truncated; raise sampling_params.max_completions_tokens"
+            return Grade(error=error_text, fault="judge")
         text = text_of(reply.message.content).strip()
         score = _score(self._definition, _result(text))
         wanted = "number" if isinstance(self._definition, ScoreModel) else "label"
-        return Grade(score, "" if score is not None else f"the model's reply has no {wanted}: {quoted(text, 100)}")
+        if score is None:
+            return Grade(error=f"the model's reply has no {wanted}: {quoted(text, 100)}", fault="judge")
+        return Grade(score)
 
     async def _ask(self, chat: list[dict], key: tuple[str, ...]) -> Any:
         """Return the model's reply to a chat, and retry with a higher token limit whenever a reply is truncated.

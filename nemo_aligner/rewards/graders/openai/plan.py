@@ -4,14 +4,16 @@ import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import Any
+from typing import Any, cast
 
 from nemo_aligner.chat.response_format import SCHEMA_ERROR, SCHEMA_VALID
+from nemo_aligner.endpoints.refusals import CRASHED, NO_RATING, RequestFailed
 from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.failed_grades import GRADER_ERROR, GRADER_FAILED
 from nemo_aligner.rewards.graders.openai.arithmetic import Formula
 from nemo_aligner.rewards.graders.openai.cases import Case, Grade
 from nemo_aligner.rewards.graders.openai.templates import Template
+from nemo_aligner.workers.failure import Failure
 
 _RESERVED = ("score", "unjudged", GRADER_FAILED, GRADER_ERROR, SCHEMA_VALID, SCHEMA_ERROR)  # among a reward's details
 _MOST_VARIED = 5  # failed parts, of which all combinations are tried
@@ -61,17 +63,23 @@ class Plan:
         """Combine the sub-graders' results for one response into a dict with its score and details.
 
         The details are each sub-grader's score and any errors. If a result is an exception, which is the failure of a
-        service, that exception is returned instead.
+        service, that exception is returned instead. So is a `RequestFailed` if the grader itself has failed, unless it
+        has an `invalid_grade`.
         """
-        scores, errors = {}, dict[str, str]()
-        for name, grade in grades.items():
+        for grade in grades.values():
             if isinstance(grade, Exception):
                 return grade
+        scores, errors = {}, dict[str, str]()
+        for name, grade in cast(Mapping[str, Grade], grades).items():
+            if grade.score is None and grade.fault != "response" and not self.invalid_grades.keys() & {name, ""}:
+                return _unscored(NO_RATING if grade.fault == "judge" else CRASHED, name, grade.error)
             scores[name] = self.invalid_grades.get(name, 0.0) if grade.score is None else grade.score
             errors |= {name: grade.error} if grade.score is None else {}
         try:
             score = self._total(scores, failed=errors.keys() - self.invalid_grades.keys())
         except ArithmeticError as error:
+            if not errors and "" not in self.invalid_grades:
+                return _unscored(CRASHED, "calculate_output", str(error))
             score, errors["calculate_output"] = self.invalid_grades.get("", 0.0), str(error)
         reasons = "; ".join(f"{name}: {error}" if name else error for name, error in errors.items())
         parts = {key: scores[name] for name, key in self.logged_names.items()}
@@ -106,3 +114,8 @@ class Plan:
         for values in product(_OTHER_SCORES, repeat=len(names)):
             with contextlib.suppress(ArithmeticError):
                 yield self.formula({**scores, **dict(zip(names, values, strict=True))})
+
+
+def _unscored(kind: str, part: str, error: str) -> RequestFailed:
+    fix = 'if such a response is to score 0, return that, or give the grader "invalid_grade": 0'
+    return RequestFailed(Failure("rejected", f"{kind}{one_line(f'{part}: {error}' if part else error)}; {fix}"))

@@ -30,7 +30,7 @@ from nemo_aligner.words import counted
 
 
 class OpenAIGrader(Grader):
-    """Scores responses as OpenAI does: a failure on one response gives it 0, and is reported in its details."""
+    """Scores responses as OpenAI does, except that a crash gives no score in place of 0; see `Plan.value`."""
 
     reward_if_right = None
     plan: Plan

@@ -13,7 +13,15 @@ _STEP = re.compile(r"""\.([^.\[\]|]+)|\[\s*(-?\d+)\s*\]|\[\s*(?:"([^"]*)"|'([^']
 
 
 class MissingVariable(LookupError):
-    """A response or a dataset row lacks a variable that a template names."""
+    """A response or a dataset row lacks a variable that a template names.
+
+    Attributes:
+        namespace: "sample" for the response, and "item" for the row.
+    """
+
+    def __init__(self, message: str, namespace: str):
+        super().__init__(message)
+        self.namespace = namespace
 
 
 class Variable(NamedTuple):
@@ -36,9 +44,9 @@ class Variable(NamedTuple):
             elif isinstance(value, Mapping) and str(step) in value:
                 value = value[str(step)]
             elif step == "output_json" and value is root:
-                raise MissingVariable(f"the answer is not JSON, so there is no {self.name}")
+                raise MissingVariable(f"the answer is not JSON, so there is no {self.name}", self.namespace)
             else:
-                raise MissingVariable(f"there is no {self.name}")
+                raise MissingVariable(f"there is no {self.name}", self.namespace)
         return value
 
 

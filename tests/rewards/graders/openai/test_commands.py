@@ -41,7 +41,7 @@ def chat_model(tmp_path_factory):
 
 def test_score_applies_the_job_and_counts_failures(cli, log_lines):
     Path("job.yaml").write_text(
-        yaml.safe_dump(job(multi("1 / city", city=CITY), SCHEMA, n_epochs=3, batch_size="auto"))
+        yaml.safe_dump(job({**multi("1 / city", city=CITY), "invalid_grade": 0}, SCHEMA, n_epochs=3, batch_size="auto"))
     )
     answers = ['<think>Rome?</think>{"city": "Oslo"}', '{"city": "Rome"}', '{"city": "Oslo", "x": 1}', "Oslo"]
     write("r.jsonl", [{**ROW, "response": answer} for answer in answers])
@@ -50,7 +50,7 @@ def test_score_applies_the_job_and_counts_failures(cli, log_lines):
     scored = read("r.jsonl")
     assert [row["reward"] for row in scored] == [1, 0, 0, 0] and "reward_details" not in scored[0]
     assert scored[0]["details"] == {"city": 1, "grader_failed": False, "schema_valid": True}
-    for words in ("not used: n_epochs=3 (see --epochs)", "failed on 1 of 2 responses", "2 of 4 answers do not satisfy"):
+    for words in ("not used: n_epochs=3 (see --epochs)", "1 of 2 responses could not", "2 of 4 answers do not satisfy"):
         assert any(words in line for line in log_lines)
 
 
@@ -155,3 +155,12 @@ def test_the_report_draws_a_detail_that_no_validation_answer_has():
 def test_a_function_called_json_is_no_file():
     Path("formats.py").write_text("def json(responses): return [1] * len(responses)")
     assert full_target("formats.json") == "formats.json" and "SavedGrader" in full_target("data/formats.json")
+
+
+def test_a_crash_overwrites_no_reward(cli):
+    Path("crashes.py").write_text("def grade(sample, item):\n    return 1 / (sample['output_text'] != 'Oslo!')\n")
+    write("r.jsonl", rows := [{**ROW, "response": answer, "reward": 0.5} for answer in ("Oslo", "Oslo!")])
+    assert "r.jsonl is unchanged, as 1 response would lose" in cli("score r.jsonl --reward crashes.py:grade", code=1)
+    assert read("r.jsonl") == rows
+    cli("score r.jsonl --reward crashes.py:grade --output new.jsonl", code=1)
+    assert [row["reward"] for row in read("new.jsonl")] == [1, None]

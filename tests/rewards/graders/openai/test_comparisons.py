@@ -135,12 +135,13 @@ def test_azures_nested_form():
     assert scores({"grader": {"type": "string_check", "string_check": check()}}, ["Oslo", "Rome"]) == [1, 0]
 
 
-def test_failures_score_zero_and_parts_are_logged():
+def test_a_missing_field_scores_zero_and_parts_are_logged():
     grader = multi("1 + field / score", field=check("{{sample.output_json.city}}"), score=check(operation="like"))
     right, prose, wrong = values(grader, ['{"city": "Oslo"}', "Oslo", '{"city": "Rome"}'])
     assert right == {"score": 2, "field": 1, "score_part": 1, "grader_failed": False}
     assert prose["score"] == 1 and prose["grader_error"].startswith("field: the answer is not JSON")
-    assert wrong["score"] == 0 and wrong["grader_failed"] and "calculate_output" in wrong["grader_error"]
+    assert wrong["score"] is None and "calculate_output" in wrong["unscored"]
+    assert scores(check(reference="{{item.town}}"), ["Oslo"]) == [None]
     assert scores(check("{{sample.output_json.city}}", invalid_grade=-1), ["Oslo"]) == [-1]
 
 

@@ -47,12 +47,12 @@ def test_scores_are_read_and_clipped(echo):
     }  # fmt: skip
     assert values(SCORE, [*replies]) == [{"score": score, "grader_failed": False} for score in replies.values()]
     for value in values(SCORE, ["Good, 4 or so.", '{"result": true}', "nan", "Score: 1\nScore: 5", ""]):
-        assert value["score"] == 0 and "has no number" in value["grader_error"]
+        assert value["score"] is None and "has no number" in value["unscored"]
 
 
 def test_labels(echo):
     found = values(LABEL, ['{"steps": [], "result": "ok"}', "bad", "not ok"])
-    assert [(value["score"], value["grader_failed"]) for value in found] == [(1, False), (0, False), (0, True)]
+    assert [value["score"] for value in found] == [1, 0, None]
     assert built_in_threshold(saved(LABEL)) == 1 and built_in_threshold(saved(SCORE)) is None
     assert is_judge(saved(multi("a", a=LABEL))) and not is_judge(saved(multi("a", a=check())))
 
@@ -105,7 +105,7 @@ def test_the_limit_rises_only_after_a_truncated_reply(echo, name):
         "3", "stop" if request[name] > int(request["messages"][-1]["content"]) else "length"
     )
     found = values(SCORE, ["10", "2000", "11", "20000"], num_requests=1)
-    assert [value["score"] for value in found] == [3, 3, 3, 0] and "truncated" in found[-1]["grader_error"]
+    assert [value["score"] for value in found] == [3, 3, 3, None] and "truncated" in found[-1]["unscored"]
     assert limits_of(echo) == [1024, 1024, 4096, 1024, 1024, 4096, 16384]
 
 

@@ -51,8 +51,9 @@ def test_source_gets_sample_and_item_and_may_fail():
     )
     right, prose, empty = values(grader, ['{"city": "Oslo"}', "Oslo", "{}"])
     assert right == {"score": 5, "grader_failed": False}
-    assert (prose["score"], prose["grader_error"]) == (0, "grade raised KeyError in line 5: 'output_json'")
-    assert (empty["score"], empty["grader_error"]) == (0, "grade returned None, which is not a finite number")
+    assert prose["score"] is None and "grade raised KeyError in line 5: 'output_json'" in prose["unscored"]
+    assert empty["score"] is None and "grade returned None, which is not a finite number" in empty["unscored"]
+    assert scores({**grader, "invalid_grade": -1}, ["Oslo", "{}"]) == [-1, -1]
 
 
 def test_source_can_run_the_answer_in_a_subprocess(each_sandbox):
@@ -70,7 +71,7 @@ def test_sandbox_hides_files_variables_and_the_network(each_sandbox, monkeypatch
             f"import os; os.kill({os.getpid()}, 0)",
             "import os; os.environ['OPENAI_API_KEY']",
         ]
-        assert scores(EXECUTES_THE_ANSWER, [*attempts, "open('own', 'w')", "open('own')"]) == [0] * 5 + [1, 0]
+        assert scores(EXECUTES_THE_ANSWER, [*attempts, "open('own', 'w')", "open('own')"]) == [0] * 4 + [None, 1, 0]
         assert scores(RUNS_THE_ANSWER, [f"{attempt}; print(4)" for attempt in attempts]) == [0] * 5
         assert not Path("written").exists()
         assert scores(EXECUTES_THE_ANSWER, attempts[:4], sandbox="none") == [1] * 4
@@ -78,7 +79,7 @@ def test_sandbox_hides_files_variables_and_the_network(each_sandbox, monkeypatch
 
 def test_a_blocked_call_is_reported_even_if_the_source_catches_it():
     forked, ran = values(EXECUTES_THE_ANSWER, ["import os; os.fork()", "import os; os.system('true')"])
-    assert "tried to fork" in forked["grader_error"] and "sandbox: none" in ran["grader_error"]
+    assert "tried to fork" in forked["unscored"] and "sandbox: none" in ran["unscored"]
 
 
 @pytest.mark.slow
@@ -88,7 +89,7 @@ def test_limits_end_a_response_and_all_that_it_has_started():
         "while True: pass", "bytearray(2**33)", "import os; os._exit(3)", f"import subprocess; {sleeper}",
         f"import subprocess, time\nfor _ in range(40): {sleeper}\ntime.sleep(3)", "pass",
     ]  # fmt: skip
-    assert scores(EXECUTES_THE_ANSWER, responses, timeout_s=5) == [0, 0, 0, 1, 0, 1]
+    assert scores(EXECUTES_THE_ANSWER, responses, timeout_s=5) == [None, None, None, 1, None, 1]
     assert not [each for each in psutil.process_iter(["cmdline"]) if "sleep(77.7)" in str(each.info["cmdline"])]
     if sandbox.landlockpy.abi_version() >= 6:  # earlier kernels allow no signals, so `timeout_s` ends it
         assert scores(RUNS_THE_ANSWER, ["while True: pass"]) == [-1]
@@ -183,7 +184,7 @@ def test_own_function(prefix):
     function = load_reward_function(f"{name}:grade", {"unit": 2})
     records = [record_of(ROW)] * 2 + [record_of({**ROW, "city": ""})]
     found = function([""] * 3, ["a"] * 3, records=records)
-    assert [value["score"] for value in found] == [0.5, 0.5, 0] and "ZeroDivisionError" in found[2]["grader_error"]
+    assert [value["score"] for value in found[:2]] == [0.5, 0.5] and "ZeroDivisionError" in str(found[2])
     with pytest.raises(ConfigError, match="missing a required argument: 'unit'"):
         load_reward_function(f"{name}:grade")
 
