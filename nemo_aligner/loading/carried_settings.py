@@ -18,7 +18,7 @@ from nemo_aligner.convert.carried import Carried, has_template, prompt_entries
 from nemo_aligner.convert.hub import local_model
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.data.files.records import RecordFile
-from nemo_aligner.data.nlp.columns import columns_flag, has, paths_in
+from nemo_aligner.data.nlp.columns import has, paths_in
 from nemo_aligner.data.nlp.own_rows import is_example, record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError, quoted
@@ -127,12 +127,13 @@ def _of_wording(model: str, carried: Carried, form: RecordForm, paths: Sequence[
         row = next(iter(RecordFile(paths[0], form.encoding, form.delimiter)), {})
         fields = [path for name in carried.columns.values() for path in paths_in(row, name)]
         is_own_output = is_example(row) or record_of_line(row) is not None  # its prompts are complete
-        if not (given or is_own_output) and all(has(row, path) for path in fields):
+        missing = [path for path in fields if not has(row, path)]
+        if not (given or is_own_output or missing):
             added, columns = replace(added, before="", after=""), {**carried.columns, **dict(form.columns)}
         elif not (added.before or added.after or is_own_output):
-            reason = "your --columns replaces that text" if given else f"{paths[0]} lacks one of those columns"
+            reason = "your --columns replaces that text" if given else f"{paths[0]} has no column {missing[0]!r}"
             raise ConfigError(
-                f"{model} was trained with {columns_flag(carried.columns.items())}, but {reason}; give a template "
+                f"{model} was trained with --columns {dict(carried.columns)}, but {reason}; give a template "
                 "for your columns, or --plain-prompt if the rows have complete prompts"
             )
     return {"columns": columns, "added_prompt": bool(added.parts()) and not form.added_prompt and added.saved()}

@@ -108,7 +108,7 @@ class Tally:
             raise CommandFailed(
                 f"{num_cut:,} of {self.num_responses:,} responses of {model} did not finish within the default limit "
                 f"of {self.default_length:,} tokens, so that limit decides the result; choose one with --max-length, "
-                "or give a stop string with --end"
+                "or give a stop string with --end, and give another --output"
             )
 
     @property

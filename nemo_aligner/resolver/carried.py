@@ -27,9 +27,11 @@ def choose_carried(request: TrainRequest, flags: Flags) -> dict[str, object]:
     settings = carried_settings({request.model: carried}, form, paths, draft.is_given(config_key(END_STRINGS)))
     if draft[config_key("response_format")] == "none":
         settings.pop("response_format", None)
-    origin = (Origin.DERIVED, "carried by the model") if earlier is None else (Origin.RESUMED, "as in the resumed run")
     for name, value in settings.items():
-        draft.overwrite(config_key(name), protected(value), *origin)
+        # `--config` takes an automatic value from the model again, unless it is merged with one of the user's.
+        origin = Origin.AUTOMATIC if draft[config_key(name)] is None or name == END_STRINGS else Origin.DERIVED
+        source = (origin, "carried by the model") if earlier is None else (Origin.RESUMED, "as in the resumed run")
+        draft.overwrite(config_key(name), protected(value), *source)
     return settings if earlier is None else {}
 
 

@@ -81,6 +81,8 @@ def test_training_further_keeps_the_prompt_and_hands_it_on(run):
     line = read("more/rollouts/train_rank0.jsonl")[0]
     assert line["prompt"] == PROMPT % line["record"]["question"] and rendered("second", [user("a")]) == PROMPT % "a"
     assert carried_by("second", NO_OPTIONS).stop_strings == ["o", "ab"]
+    again = "train", "--config", "more.yaml", "--run", "third", "--dry-run"
+    assert "Sort: dog" in in_a_process(*again) and "Sort: dog" not in in_a_process(*again, "--plain-prompt")
 
 
 @pytest.mark.slow
@@ -108,7 +110,7 @@ def test_a_template_with_several_fields_needs_its_columns(tmp_path):
     write(whole := tmp_path / "whole.jsonl", [{"schema": "s", "question": "q"}])
     write(part := tmp_path / "part.jsonl", [{"question": "q"}])
     assert carried_settings(models, RecordForm(), [str(whole)], False) == {"columns": models["run"].columns}
-    with pytest.raises(ConfigError, match="lacks one of those columns; give a template"):
+    with pytest.raises(ConfigError, match="has no column 'schema'; give a template"):
         carried_settings(models, RecordForm(), [str(part)], False)
 
 

@@ -117,5 +117,5 @@ class Plan:
 
 
 def _unscored(kind: str, part: str, error: str) -> RequestFailed:
-    fix = 'if such a response is to score 0, return that, or give the grader "invalid_grade": 0'
+    fix = 'if such a response is to score 0, return 0 for it, or add "invalid_grade": 0 to a grader in a file'
     return RequestFailed(Failure("rejected", f"{kind}{one_line(f'{part}: {error}' if part else error)}; {fix}"))
