@@ -135,6 +135,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     # true: SFT learns the name of each row's label, not its number; null: true with the grader label, or if --labels
     # gives names to numbers
     sft_on_labels: null
+    first_choice: null # number of the first option, if answers are numbers of options; null: as each file shows
     # example turns and text around the user's message, as JSON text; null: megatron-rs train takes those that the
     # starting model carries
     added_prompt: null
@@ -243,10 +244,9 @@ model: # keys that are not listed here come from the checkpoint's own config
       timeout_s: 600
       first_timeout_s: 1200 # timeout in seconds for importing the function, and for its first call
       total_timeout_s: 3600 # time limit in seconds for one batch, including all retries
-      # answer: responses without their reasoning; full: with it, and with an opening tag that the prompt wrote unless
-      # made-up responses score better without it; full_with_tag, full_without_tag: set that form without such a trial;
-      # auto: as in the resumed run, otherwise the function's attribute reward_sees, otherwise full if its code mentions
-      # a reasoning tag
+      # answer: responses without their reasoning; full or full_with_tag: with it, and with an opening tag that the
+      # prompt wrote; full_without_tag: without that tag, as in TRL; auto: as in the resumed run, otherwise the
+      # function's attribute reward_sees, otherwise answer
       sees: auto
       weight: 1.0 # factor of the reward, before any threshold applies; -1 negates it
       num_workers: 1 # reward worker processes per replica
@@ -262,8 +262,8 @@ model: # keys that are not listed here come from the checkpoint's own config
       max_turns: 8 # maximum assistant turns per episode, including tool calls
       max_tokens: null # maximum tokens after the prompt, including tool results; null: limited by model.data.seq_length
       reward_weight: 1.0 # weight of get_reward in the sum of rewards; 0 leaves it out
-      # whether get_reward is added to the reward functions. With null, it is added if reward_weight is given or no
-      # reward function calls it, and a resumed run keeps its choice
+      # whether get_reward is added to the reward functions. With null, it is added, but a function that takes
+      # environments needs a choice, and a resumed run keeps its own
       add_reward: null
       timeout_s: 60.0 # timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward
       first_timeout_s: 1200.0 # timeout in seconds for importing the code and creating the first instance

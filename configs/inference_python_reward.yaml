@@ -5,7 +5,7 @@ reward:
   timeout_s: 600 # for one call; then its responses are judged singly, and those that take as long are not judged
   first_timeout_s: 1200 # for importing the function, and for its first call
   total_timeout_s: 3600 # for a request, with all calls and pauses after a judge's service refused some
-  sees: auto # answer: responses without their reasoning; full: with it; auto: full if the code mentions a reasoning tag
+  sees: auto # answer: responses without their reasoning; full: with it; auto: as its reward_sees says, or else answer
 
 # required: the policy's tokenizer, as a .nemo archive, the folder it was extracted to, or a Hugging Face folder
 tokenizer: null

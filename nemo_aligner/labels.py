@@ -160,11 +160,6 @@ class LabelSet:
             if not _AFTER_DENIAL.match(text, found.start()):
                 yield names[found.lastindex - 1], found.span()
 
-    def is_denied_in(self, text: str) -> bool:
-        """Return whether a text negates one of the labels, as in "not positive" or "isn't spam"."""
-        pattern, _ = _mention_pattern(self.names)
-        return any(_AFTER_DENIAL.match(text, found.start()) for found in pattern.finditer(text))
-
     @functools.cached_property
     def _twins(self) -> set[str]:
         return {*with_both_spellings(self.names), *with_both_spellings(self.values)}

@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from nemo_aligner.log import note, note_once, warn_once
-from nemo_aligner.stored_files import FORMAT_KEY, SETTINGS_FORMAT, check_format, read_numbered_record
+from nemo_aligner.stored_files import FORMAT_KEY, SETTINGS_FORMAT, check_format, read_numbered_record, read_record
 
 # Settings with which 0.14.0 and earlier releases imitated older ones.
 _READING, _TARGETS = "model.data.legacy_reading", "model.data.legacy_targets"
 _RETIRED_KEYS = (_READING, _TARGETS, "trainer.rs.legacy_exit_codes")
 _RETIRED_RULES = ("auto_0.5", "as_sent")  # values of a reward's `sees` and an environment's `add_reward`
+TAG_FINDINGS = "opening_tag_*.json"  # in the folder of a run or job: whether a reward got the opening reasoning tag
 _ENVIRONMENT = "model.rs.environment"
 # What runs did before these settings existed.
 _BEFORE_THEIR_KEYS = {
@@ -59,7 +60,17 @@ def upgraded_settings(stored: Mapping[str, Any], checkpoint: Path) -> dict[str, 
         implicit["model.data.system_column"] = False
     if stored.get(f"{_ENVIRONMENT}.target") and f"{_ENVIRONMENT}.num_at_once" in stored:  # 0.3.0 had no such weight
         implicit[f"{_ENVIRONMENT}.reward_weight"] = 0.0
+    for key in (key for key, view in stored.items() if key.endswith(".sees") and view == "full"):
+        settings[key] = _full_view(checkpoint.parent.parent, stored.get(f"{key.removesuffix('sees')}target"))
     return implicit | {key: value for key, value in settings.items() if not _is_retired(key, value)}
+
+
+def _full_view(folder: Path, target: object) -> str:
+    """Return the view for which "full" stood in a run or job of 0.14.0 or earlier, by the outcome of its trial."""
+    saved = (read_record(file) for file in sorted(folder.glob(TAG_FINDINGS), key=lambda file: file.stat().st_mtime))
+    name = "pattern" if str(target).endswith("texts.Pattern") else target
+    findings = [None, *(each.get("finding") for each in saved if each.get("reward") == name)]
+    return "full_without_tag" if findings[-1] in ("adds", "without", "likely_without") else "full_with_tag"
 
 
 def mention_other_rules(stored: Mapping[str, Any]) -> None:
@@ -209,6 +220,7 @@ def read_rules(path: Path) -> dict[str, Any]:
     if number == SETTINGS_FORMAT or not stored:
         return stored
     sees = {reward: view for reward, view in stored["sees"].items() if view not in _RETIRED_RULES}
+    sees |= {key: _full_view(path.parent, key.partition("=")[2]) for key, view in sees.items() if view == "full"}
     return {"sees": sees, "environment_weight": stored["environment_weight"]}
 
 

@@ -16,6 +16,7 @@ class _Model(TypedDict, total=False):
 class _Scoring(TypedDict, total=False):
     columns: Mapping[str, Any] | str | None
     labels: Any
+    first_choice: int | None
     chat_template_kwargs: Mapping[str, Any] | str | None
     response_format: Any
     encoding: str | os.PathLike[str] | None

@@ -9,6 +9,7 @@ import pandas as pd
 
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.report import evaluation
+from nemo_aligner.report.best_step import until_handed_over
 from nemo_aligner.report.run_files import PAGE, read_metrics, read_rollouts
 from nemo_aligner.report.scores import first_and_last, in_numbers
 from nemo_aligner.report.validation_loss import read_losses
@@ -81,7 +82,7 @@ class Run(_WithSummary):
     def read(cls, folder: Path, output: Path | None, is_finished: bool) -> "Run":
         """Return the result of the run in `folder`, which has been exported to `output` if it is finished."""
         scores, losses = pd.DataFrame(), read_losses(folder / "rollouts")
-        if (validations := first_and_last(read_rollouts(folder, "val"))) is not None:
+        if (validations := first_and_last(until_handed_over(folder, read_rollouts(folder, "val")))) is not None:
             scores = in_numbers(dict(zip(("before", "after"), validations, strict=True)), "change")
         elif len(losses) > 1:
             before, after = losses.iloc[[0, -1]]

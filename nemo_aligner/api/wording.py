@@ -1,10 +1,9 @@
 """Rewords the command's messages for a Python program, which gives keywords and objects, not flags and files."""
 
 import re
-from typing import get_args
 
 from nemo_aligner.configuration.flags import DECLARED, Flags, spellings
-from nemo_aligner.rewards.functions.opening_tag import TagForm
+from nemo_aligner.rewards.functions.reasoning_view import DECLARATIONS
 from nemo_aligner.rewards.names import GRADERS
 
 _NAMES = {flag: name for name in DECLARED for flag in spellings(name)}
@@ -12,7 +11,7 @@ _NAMES |= {"--output": "output", "--original": "original", "--tokenizer": "token
 _SWITCHES = {name for name in DECLARED if Flags.__annotations__[name] is bool}
 # The words that each flag takes as its value. Any other word after a flag belongs to the sentence.
 _CHOICES = {name: flag.metavar.split("|") for name, flag in DECLARED.items() if "|" in flag.metavar} | {
-    "reward_sees": ["answer", "full", *get_args(TagForm)],
+    "reward_sees": [*DECLARATIONS],
     "labels": ["none"],
     "reward": list(GRADERS),
 }

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
+from nemo_aligner.checkpoint.archive_step import RUN_STEP, step_of_archive
 from nemo_aligner.checkpoint.background_save import LAST_FILE
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive
 from nemo_aligner.errors import ConfigError
 
 

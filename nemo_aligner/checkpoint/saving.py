@@ -17,6 +17,7 @@ from nemo.utils.get_rank import is_global_rank_zero
 from nemo.utils.model_utils import ckpt_to_dir
 from omegaconf import OmegaConf
 
+from nemo_aligner.checkpoint.archive_step import RUN_STEP, step_of_archive
 from nemo_aligner.checkpoint.background_save import PARTIAL, BackgroundSave, bytes_left_over, is_complete
 from nemo_aligner.checkpoint.final_archive import (
     freed_by_deleting,
@@ -32,7 +33,7 @@ from nemo_aligner.checkpoint.ranking import Ranking
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint
 from nemo_aligner.checkpoint.room import archive_bytes, bundled_bytes, checkpoint_size, stored_bytes
 from nemo_aligner.checkpoint.save_plan import Action, Disk, plan_save
-from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
+from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.disk import DISK_IS_FULL, free_bytes, size_in_words
 from nemo_aligner.distributed.agreement import from_first_process

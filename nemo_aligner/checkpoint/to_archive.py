@@ -14,6 +14,7 @@ from megatron.core.dist_checkpointing.strategies.common import COMMON_STATE_FNAM
 from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, leaves, opened
+from nemo_aligner.checkpoint.archive_step import OF_STEP, RUN_STEP
 from nemo_aligner.checkpoint.background_save import LAST_FILE
 from nemo_aligner.checkpoint.model_part import METADATA, read_model_metadata
 from nemo_aligner.checkpoint.resuming import check_files, damage_named, read_counters
@@ -23,20 +24,8 @@ from nemo_aligner.compat.megatron.checkpoint_writer import is_of_model
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError
 
-_STEP = "rs.of_step"  # in the config of an archive that was made from a checkpoint
-RUN_STEP = "rs.run_step"  # in the config of a run's final archive: the steps that the run had done
 _ARTIFACT = "nemo:"  # begins a setting that names a file in the archive
 _TENSORS = "__0_0.distcp"
-
-
-def step_of_archive(archive: Path, key: str = _STEP) -> int | None:
-    """Return the training step that a `.nemo` archive's config records under `key`; None if it records none.
-
-    By default, this is the step of the checkpoint that the archive was made from. With the key `RUN_STEP`, it is the
-    number of steps that the run had done when it wrote its final archive.
-    """
-    with opened(archive, only={CONFIG_FILE}) as found:
-        return OmegaConf.select(found.config(), key)
 
 
 def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: int | None = None) -> None:
@@ -56,7 +45,7 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: i
     """
     config = config_of(checkpoint)
     check_files(checkpoint)
-    OmegaConf.update(config, _STEP, read_counters(checkpoint)["step"], force_add=True)
+    OmegaConf.update(config, OF_STEP, read_counters(checkpoint)["step"], force_add=True)
     OmegaConf.update(config, RUN_STEP, run_step, force_add=True)
     names = _take_artifacts(config, like)
     with opened(like, only=names) as other, tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:

@@ -8,7 +8,9 @@ from typer.core import TyperCommand, TyperGroup
 from nemo_aligner.launch.meeting import leave_meeting
 from nemo_aligner.resolver.other_names import pointer
 
-_MAPPINGS = ("--columns", "--extra-body")
+_ONE_MAPPING = "put all entries in one, as in '{a: b, c: d}'"
+# Options whose values a user would expect to add up, each with the way to do that.
+_NOT_REPEATED = {"--columns": _ONE_MAPPING, "--extra-body": _ONE_MAPPING, "--system-prompt": "join the texts"}
 
 
 def _hide_types(parameters: list[Any]) -> None:
@@ -36,7 +38,7 @@ class Group(TyperGroup):
 
 
 class Command(TyperCommand):
-    """A subcommand that suggests our name for an option of TRL or vLLM, and refuses a repeated mapping option."""
+    """A subcommand that suggests our name for an option of TRL or vLLM, and refuses to drop a repeated one."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         known = {name for parameter in self.params for name in parameter.opts}
@@ -44,9 +46,9 @@ class Command(TyperCommand):
         for name in given:
             if name not in known and (advice := pointer(name)):
                 raise typer.BadParameter(advice, ctx)
-        for name in _MAPPINGS:
+        for name, fix in _NOT_REPEATED.items():
             if given.count(name) > 1:
-                raise typer.BadParameter(f"{name} is repeated; put all entries in one, as in '{{a: b, c: d}}'", ctx)
+                raise typer.BadParameter(f"{name} is repeated; {fix}", ctx)
         return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

@@ -41,7 +41,7 @@ command = partial(app.command, cls=Command)
 _TAKES_SETTINGS = {"ignore_unknown_options": False, "allow_extra_args": True}
 _APPLY_TO_FILES = {
     "output_format", "keep", "min_reward", "reward", "columns", "system_prompt", "encoding", "delimiter",
-    "no_reasoning", "chat_template_kwargs",
+    "no_reasoning", "chat_template_kwargs", "first_choice",
 }  # fmt: skip
 
 
@@ -442,7 +442,7 @@ def report(
     """Print the results of a run or an evaluation, and write its HTML report."""
     from nemo_aligner.configuration.command_line import exit_on_config_error
     from nemo_aligner.report import verdict
-    from nemo_aligner.report.best_step import best_in_words, sft_steps_of
+    from nemo_aligner.report.best_step import best_in_words, sft_steps_of, until_handed_over
     from nemo_aligner.report.confusion import labels_in_words
     from nemo_aligner.report.evaluation import print_evaluation
     from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
@@ -455,13 +455,14 @@ def report(
         page = write_page(run)
     print_evaluation(run)
     heldout, num_sft = read_rollouts(run, "val"), sft_steps_of(run)
+    scores = until_handed_over(run, heldout)
     for line in [
-        *changes_in_words(heldout, num_sft),
-        *finished_in_words(heldout),
+        *changes_in_words(scores, num_sft),
+        *finished_in_words(scores),
         *best_in_words(run, heldout, num_sft),
         *losses_in_words(read_losses(run / "rollouts")),
-        *labels_in_words(verdict.before_and_after(heldout)),
-        *verdict.no_gain(heldout),
+        *labels_in_words(verdict.before_and_after(scores)),
+        *verdict.no_gain(scores),
         *worse_when_finished(run, heldout),
         *verdict.collapse_of_run(heldout),
         f"report     {page}",

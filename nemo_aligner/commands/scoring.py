@@ -133,7 +133,7 @@ def _journal(path: Path, environment: SavedEnvironmentReward, file: ResponseFile
 def _identity(environment: SavedEnvironmentReward, fingerprint: list[list[int]], form: RecordForm) -> tuple:
     """Return what saved scores depend on."""
     parts = environment.identity, fingerprint, form, form.chat_template_kwargs
-    return parts if form.labelled_column is None else (*parts, form.labelled_column)
+    return *parts, *(each for each in (form.labelled_column, form.first_choice) if each is not None)
 
 
 def _carry_over(old: Journal, new: Journal) -> None:

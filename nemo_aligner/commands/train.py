@@ -14,8 +14,8 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 # isort: split
 import torch
 
+from nemo_aligner.checkpoint.archive_step import step_of_archive
 from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints, is_current, steps_in_archive
-from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.commands.interruptions import ending_command
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.configuration.command_line import exit_on_config_error

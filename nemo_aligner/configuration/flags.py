@@ -15,9 +15,8 @@ from nemo_aligner.rewards.names import GRADERS
 
 FUNCTION = "path/to/file.py:function or package.module.function"
 REWARD_SEES = (
-    "What a reward gets: answer, or full for the response with its reasoning. full_with_tag and full_without_tag also "
-    "set whether that includes the opening tag that the prompt wrote "
-    "(default: the function's attribute reward_sees, or else full if its code mentions a reasoning tag)"
+    "What a reward gets: answer, or full for the response with its reasoning; full_without_tag leaves out an opening "
+    "tag that the prompt wrote, as TRL does (default: the function's attribute reward_sees, or else answer)"
 )
 _TRAIN, _OFFLINE = ("train",), ("generate", "evaluate")
 _SAMPLING = (*_TRAIN, *_OFFLINE)
@@ -127,6 +126,10 @@ class Flags:
         "Labels of a classification dataset, as yes,no or 0=no,1=yes; none turns them off (default: found in the data)",
         commands=_ALL, key="model.data.labels", replaces=("model.data.sft_on_labels",), metavar="LIST",
     )
+    first_choice: int | None = flag(
+        None, "Data", "Number of the first option, if answers are numbers: 0 or 1 (default: as each file shows)",
+        commands=_ALL, key="model.data.first_choice", min=0, max=1,
+    )
     system_prompt: str | None = flag(
         None, "Data", "System prompt for chats that have none",
         commands=_SAMPLING, key="model.data.system_prompt", metavar="TEXT",
@@ -194,8 +197,8 @@ class Flags:
     )
     environment_weight: float | None = flag(
         None, "Reward",
-        "Weight of the environment's get_reward in the sum; 0 leaves it out (default: 1, or 0 if a reward function "
-        "calls it)",
+        "Weight of the environment's get_reward in the sum; 0 leaves it out (default: 1; needed if a reward function "
+        "takes environments)",
         commands=_ALL, key="model.rs.environment.reward_weight", stands_for_key=False,
         help_in={"score": "Add the environment's saved reward, the column reward_environment, with this weight"},
     )

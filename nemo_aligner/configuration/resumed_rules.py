@@ -10,7 +10,7 @@ from nemo_aligner import migration
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.configuration.run_settings import ADD_REWARD
 from nemo_aligner.environments.settings import EnvironmentSettings
-from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, resumed_view
 from nemo_aligner.rewards.sources import function_sections
 
 
@@ -25,8 +25,8 @@ def resumed_rules(cfg: DictConfig, stored: Mapping[str, Any], checkpoint: Path) 
     rules: dict[str, object] = {}
     for key, reward in function_sections(rs).items():
         is_same = reward and reward.get("target") and stored.get(f"{key}.target") == reward.target
-        if is_same and reward.get("sees", "auto") == "auto":
-            rules[f"{key}.sees"] = stored.get(f"{key}.sees")
+        if is_same and reward.get("sees", "auto") in ("auto", "full"):
+            rules[f"{key}.sees"] = resumed_view(reward.get("sees", "auto"), stored.get(f"{key}.sees"))
     environment = EnvironmentSettings.view(rs.get("environment"))
     if environment.target and environment.add_reward is None and environment.reward_weight == 1:
         rules[ADD_REWARD] = stored.get(ADD_REWARD)

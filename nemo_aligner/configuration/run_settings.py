@@ -32,7 +32,7 @@ TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
     "data.chat_template_kwargs", "data.labels", "data.response_format", "data.every_turn", "peft.peft_scheme",
-    "data.skip_validation_prompts", "data.added_prompt",
+    "data.skip_validation_prompts", "data.added_prompt", "data.first_choice",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
@@ -40,7 +40,7 @@ UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if 
 _ENVIRONMENT = "model.rs.environment"
 _REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
 _OF_REWARD = re.compile(
-    r"model\.data\.(response_format|columns\.answer)|model\.rs\.reward.*\.(kwargs\..*|weight|target)"
+    r"model\.data\.(response_format|columns\.answer|first_choice)|model\.rs\.reward.*\.(kwargs\..*|weight|target)"
 )
 _GRADER_LIMITS = (".token_budget", ".num_requests", ".num_processes", ".key_variable")  # they change no score
 ADD_REWARD = f"{_ENVIRONMENT}.add_reward"

@@ -69,6 +69,9 @@ class DataSettings(OpenSection):
         description="true: SFT learns the name of each row's label, not its number; null: true with the grader label, "
         "or if --labels gives names to numbers",
     )
+    first_choice: Literal[0, 1] | None = Field(
+        None, description="number of the first option, if answers are numbers of options; null: as each file shows"
+    )
     added_prompt: str | None = Field(
         None,
         description="example turns and text around the user's message, as JSON text; null: megatron-rs train takes "

@@ -94,8 +94,7 @@ class EnvironmentPool(Environments):
             self._descriptions[name] = self._checked(described, "creating it")
             for warning in described.warnings:
                 log.warning(warning)
-        self._reward_methods = frozenset().union(*(each.reward_methods for each in self._descriptions.values()))
-        self.has_reward = self.takes_reward = bool(self._reward_methods)
+        self.has_reward = self.takes_reward = any(each.has_reward for each in self._descriptions.values())
         by_name = {_name_of(tool): tool for each in self._descriptions.values() for tool in each.tools}
         self.tools = tuple(by_name.values())
 
@@ -106,11 +105,6 @@ class EnvironmentPool(Environments):
             raise self._source.error(f"{action} {result.reason}", "fix that code")
         return result
 
-    def needs_reward_added(self, functions: Collection[Signature]) -> bool:
-        """Return whether an environment has a `get_reward` that none of these reward functions already calls."""
-        used = {name for function in functions for name in function.environment_attributes or ()}
-        return self.has_reward and used.isdisjoint(self._reward_methods)
-
     def prepare_for(self, functions: Collection[Signature]) -> None:
         """Configure the end of each episode for the reward functions with these signatures.
 
@@ -118,7 +112,7 @@ class EnvironmentPool(Environments):
         object is kept alive for scoring if one of the reward functions reads its attributes.
         """
         self.takes_reward = any(each.is_environment_reward for each in functions)
-        self.keep_alive = any(each.environment_attributes is not None for each in functions)
+        self.keep_alive = any(each.reads_environments for each in functions)
 
     @property
     def is_closed(self) -> bool:

@@ -31,8 +31,8 @@ class EnvironmentSettings(Section):
     reward_weight: float = Field(1.0, description="weight of get_reward in the sum of rewards; 0 leaves it out")
     add_reward: bool | None = Field(
         None,
-        description="whether get_reward is added to the reward functions. With null, it is added if reward_weight is "
-        "given or no reward function calls it, and a resumed run keeps its choice",
+        description="whether get_reward is added to the reward functions. With null, it is added, but a function that "
+        "takes environments needs a choice, and a resumed run keeps its own",
     )
     timeout_s: float = Field(
         60.0, gt=0, description="timeout in seconds for the tool calls of one turn, reset, reply_to or get_reward"

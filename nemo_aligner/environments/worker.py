@@ -18,7 +18,6 @@ from nemo_aligner.environments.instance import Instance, as_text, settled
 from nemo_aligner.environments.mcp_tools import McpServer, McpUnavailable, is_mcp
 from nemo_aligner.environments.user_tools import Tool, function_tool, warm_up
 from nemo_aligner.generation.environments import Opening, Outcome
-from nemo_aligner.rewards.environments.attribute_use import methods_calling
 from nemo_aligner.rewards.environments.live import EnvironmentServer
 from nemo_aligner.rewards.environments.state import EnvironmentState
 from nemo_aligner.rewards.find_function import Revision, Source, digest_of_files, find_named, revision_of
@@ -37,11 +36,11 @@ class Description:
 
     Attributes:
         tools: the tools' schemas.
-        reward_methods: `get_reward` and the methods and properties that call it; empty if there is none.
+        has_reward: it has a method `get_reward`.
     """
 
     tools: Sequence[dict]
-    reward_methods: frozenset[str]
+    has_reward: bool
     warnings: Sequence[str]
 
 
@@ -106,16 +105,15 @@ class EnvironmentService(Service):
     # In a fork
 
     def describe(self, name: str | None) -> Description:
-        """Create the environment `name`, and return its tool schemas, its reward methods and any warnings about it.
+        """Create the environment `name`, and return its tool schemas, whether it has a reward, and any warnings.
 
         Later episodes reuse the environment object.
         """
         self._prepare(name)
         instance, schemas = self._instance, [tool.schema for tool in self._tools.values()]
         if instance is None:
-            return Description(schemas, reward_methods=frozenset(), warnings=())
-        methods = methods_calling(type(instance.environment), "get_reward") if instance.has_reward else frozenset()
-        return Description(schemas, methods, instance.warnings())
+            return Description(schemas, has_reward=False, warnings=())
+        return Description(schemas, instance.has_reward, instance.warnings())
 
     def begin(self, name: str | None, record: Mapping, seed: int, retry_s: float) -> Opening | Failure:
         """Seed and reset the environment `name` for a new episode, and return its first observation and its tools.

@@ -58,8 +58,8 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
     if has_adapters:
         with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
             merged = Path(folder) / "merged"
-            nemo_to_hf.export(began_with, merged, "32", archive, prompt_parts="none")
-            for warning in convert_apart(merged, archive, None):
+            nemo_to_hf.export(began_with, merged, "32", archive, prompt_parts="none", keeps_published_dtype=True)
+            for warning in convert_apart(merged, archive, "32"):
                 log.warning(warning)
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from nemo_aligner.chat.completion import Completion
 from nemo_aligner.chat.messages import tools_of
+from nemo_aligner.data.nlp.template_columns import check_documents_are_sent
 from nemo_aligner.endpoints.client import ChatClient, ChatPrompt
 from nemo_aligner.endpoints.options import TEMPLATE_KWARGS, Option, extra_options
 from nemo_aligner.endpoints.service import Attempts, ChatService
@@ -105,6 +106,7 @@ class Endpoint:
         return "".join(f"; {part}" for part in parts)
 
     def prompt(self, index: int, record: dict) -> Prompt | str:
+        check_documents_are_sent(record)
         return Prompt(NO_TOKENS, index, record) if record.get("text") != "" else "are left out: they are empty"
 
     def begin_rollouts(

@@ -8,14 +8,14 @@ from types import TracebackType
 
 from nemo_aligner.convert.output_folder import rename_folder
 from nemo_aligner.launch.launcher import is_first_process
+from nemo_aligner.migration import TAG_FINDINGS
 from nemo_aligner.offline.job_rules import RULES, JobRules
 from nemo_aligner.offline.scorer import RunningRewards
 from nemo_aligner.offline.work_folder import JOB, JOURNALS, MARKERS
-from nemo_aligner.rewards.functions.opening_tag import SAVED_FINDINGS
 from nemo_aligner.storage.claim import Claim, failing
 
 _RECORD = "outputs.json"
-_OWN = (MARKERS, JOURNALS, JOB, RULES, SAVED_FINDINGS, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
+_OWN = (MARKERS, JOURNALS, JOB, RULES, TAG_FINDINGS, _RECORD, ".partial-*.json", "model_pretrained", ".lock")
 
 
 class JobFolder(Claim):
@@ -51,8 +51,6 @@ class JobFolder(Claim):
         try:
             if is_first_process():
                 rules.decided(rewards.settings).write(self.folder)
-            for function in rewards.functions.values():
-                function.keep_tag_choice_in(self.folder, may_save=is_first_process())
             self.accept()
             yield
         except Exception:

@@ -7,7 +7,7 @@ from pathlib import Path
 from nemo_aligner import migration
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.offline.settings import Rewards
-from nemo_aligner.rewards.functions.reasoning_view import Sees
+from nemo_aligner.rewards.functions.reasoning_view import Sees, resumed_view
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.unlabelled_rows import find_labelled_column
 from nemo_aligner.stored_files import SETTINGS_FORMAT, write_record
@@ -42,8 +42,7 @@ class JobRules:
         environment's reward. Values that the user has given stay.
         """
         sees = {
-            name: self.sees.get(_key(name, each), "auto") if each.sees == "auto" else each.sees
-            for name, each in rewards.sources.items()
+            name: resumed_view(each.sees, self.sees.get(_key(name, each))) for name, each in rewards.sources.items()
         }
         weight = self.environment_weight if rewards.environment_weight is None else rewards.environment_weight
         return replace(rewards.seeing(sees), environment_weight=weight)

@@ -72,7 +72,8 @@ class ResponseFile:
     """
 
     def __init__(self, path: str, form: RecordForm, default_reward: float | None = None):
-        self.records, self._form = form.open(path), form
+        self.records = form.open(path)
+        self._form = form.for_file(self.records)
         self._default_reward = default_reward
 
     def __len__(self) -> int:

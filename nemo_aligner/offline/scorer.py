@@ -75,7 +75,7 @@ def running_rewards(
         weight = rewards.environment_weight
         is_added = None if weight is None else True
         labels = find_labels(partial(user_code.reward_columns, rewards.sources.values()))
-        sources = {name: source.with_labels(labels) for name, source in rewards.sources.items()}
+        sources = {name: source.with_labels(labels, bool(rewards.labels)) for name, source in rewards.sources.items()}
         sources = user_code.with_environment_reward(sources, tools, 1.0 if weight is None else weight, is_added)
         functions = {name: user_code.function(source) for name, source in sources.items()}
         all_processes: list[FunctionProcess] = []

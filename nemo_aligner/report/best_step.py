@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 import yaml
 
+from nemo_aligner.checkpoint.archive_step import RUN_STEP, step_of_archive
 from nemo_aligner.report.scores import PASSES, SURE, mean_and_error, problems_of, with_error
 from nemo_aligner.terminal import INDENT
 from nemo_aligner.words import step_name
@@ -26,6 +27,15 @@ def best_checkpoint(run: Path) -> Path | None:
         if found is not None and not path.name.endswith("-last") and (path / "metadata.json").exists():
             ranked[path] = sign * float(found[1])
     return max(ranked, key=lambda path: ranked[path], default=None)
+
+
+def until_handed_over(run: Path, heldout: pd.DataFrame) -> pd.DataFrame:
+    """Return the validations up to that of the model in a finished run's archive, which may be the best one."""
+    archive = run / "checkpoints" / f"{_settings_of(run).get('exp_manager', {}).get('name')}.nemo"
+    if heldout.empty or not archive.is_file() or (step := step_of_archive(archive)) is None:
+        return heldout
+    has_continued = (step_of_archive(archive, RUN_STEP) or 0) < heldout.step.max()
+    return heldout if has_continued else heldout[heldout.step <= step]
 
 
 def sft_steps_of(run: Path) -> int:

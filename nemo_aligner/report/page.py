@@ -10,7 +10,7 @@ from jinja2 import Environment, PackageLoader, select_autoescape
 from plotly.offline import get_plotlyjs
 
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.report.best_step import best_in_words, sft_steps_of, shares_of_gain
+from nemo_aligner.report.best_step import best_in_words, sft_steps_of, shares_of_gain, until_handed_over
 from nemo_aligner.report.confusion import label_sections
 from nemo_aligner.report.curves import curves, shared_template
 from nemo_aligner.report.earlier_scores import first_comparable_step
@@ -64,12 +64,13 @@ def _of_run(run: Path) -> dict:
         sampled = sampled[sampled.step >= first_comparable_step(run)]
     if given.empty and sampled.empty and heldout.empty:
         raise ConfigError(f"{run}/rollouts has no rollouts; give the folder of a run")
-    prompts, rule = shown_prompts(sampled, validations(heldout), given)
+    kept = until_handed_over(run, heldout)
+    prompts, rule = shown_prompts(sampled, validations(kept), given)
     splits = (given, sampled), (heldout,)  # each with numbers of its own for its prompts
     losses, num_sft_steps = read_losses(run / "rollouts"), sft_steps_of(run)
     drawn = curves(sampled, heldout, read_metrics(run), _num_comparable(cfg), losses, num_sft_steps)
-    by_step = {} if heldout.empty else dict(iter(heldout.groupby("step")))
-    if (scored := changes(heldout, num_sft_steps)) is not None and GREEDY in scored[1].index:
+    by_step = {} if kept.empty else dict(iter(kept.groupby("step")))
+    if (scored := changes(kept, num_sft_steps)) is not None and GREEDY in scored[1].index:
         scored = f"{scored[0]}; {GREEDY_LEGEND}", scored[1]
     warnings = (f"warning at {step_name(step, num_sft_steps)}: {text}" for step, text in read_warnings(run))
     return {
@@ -78,15 +79,15 @@ def _of_run(run: Path) -> dict:
         "usage": usage_section(run),
         "scores": scored,
         "best": [
-            *finished_in_words(heldout),
+            *finished_in_words(kept),
             *shares_of_gain(by_step, num_sft_steps),
             *best_in_words(run, heldout, num_sft_steps),
         ],
-        "labels": label_sections(before_and_after(heldout)),
+        "labels": label_sections(before_and_after(kept)),
         "verdict": [
             *worse_when_finished(run, heldout),
             *collapse_of_run(heldout),
-            *no_gain(heldout),
+            *no_gain(kept),
             *losses_in_words(losses),
             *warnings,
         ],

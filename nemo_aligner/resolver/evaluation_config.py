@@ -63,7 +63,15 @@ def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) ->
         return replace(own, **dict(pair for name, pair in of_run.items() if name not in flags.given))
 
     form, tools = RecordForm.of(cfg.model.data), EnvironmentSettings.of(cfg.model.rs.environment, KEY)
-    names = ("columns", "system_prompt", "chat_template_kwargs", "system_column", "every_turn", "added_prompt")
+    names = (
+        "columns",
+        "system_prompt",
+        "chat_template_kwargs",
+        "system_column",
+        "every_turn",
+        "added_prompt",
+        "first_choice",
+    )
     schema = settings.form.response_format or form.response_format  # the former is that of a --reward
     of_run = {name: (name, getattr(form, name)) for name in names} | {"response_format": ("response_format", schema)}
     form = unless_given(settings.form, **of_run)

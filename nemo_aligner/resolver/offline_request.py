@@ -32,7 +32,7 @@ _VOTE, _FIXED_NUMBER = "--reward majority_vote", "a fixed number of samples, suc
 def form_of(flags: Flags) -> RecordForm:
     data: Any = {"system_prompt": flags.system_prompt, "encoding": flags.encoding, "delimiter": flags.delimiter}
     data["allow_empty_prompts"] = flags.environment is not None  # its reset may give the task
-    data["every_turn"] = flags.every_turn
+    data["every_turn"], data["first_choice"] = flags.every_turn, flags.first_choice
     data["columns"] = mapping("--columns", flags.columns)
     data["chat_template_kwargs"] = mapping("--chat-template-kwargs", flags.chat_template_kwargs)
     data["response_format"] = schema_of(flags)

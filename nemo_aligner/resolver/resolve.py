@@ -59,7 +59,7 @@ class Resolution:
         draft = self.draft.copy()
         for key, value in rules.items():
             if draft[key] in UNDECIDED:
-                draft.overwrite(key, value, Origin.AUTOMATIC, "follows from the reward's code")
+                draft.overwrite(key, value, Origin.AUTOMATIC, "as declared, or the default")
             elif draft[key] != value:
                 draft.overwrite(key, value, *draft.origins.get(key, (draft.origin(key), "")))
         for key in (MAX_STEPS, MAX_EPOCHS, "trainer.rs.max_minutes") if keeps_length and self.earlier else ():

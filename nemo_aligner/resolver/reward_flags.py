@@ -2,14 +2,14 @@
 
 import math
 from collections.abc import Collection, Sequence
-from typing import Any, get_args
+from typing import Any
 
 from nemo_aligner.configuration.flags import Flags
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
-from nemo_aligner.rewards.functions.opening_tag import TagForm
 from nemo_aligner.rewards.functions.process import TimeLimits
+from nemo_aligner.rewards.functions.reasoning_view import DECLARATIONS
 from nemo_aligner.rewards.names import full_target, reward_names
 
 
@@ -77,7 +77,7 @@ def _weights(flags: Flags) -> list[float]:
 
 def _sees(flags: Flags, num_rewards: int) -> Sequence[str | None]:
     given = flags.reward_sees or []
-    for value in (value for value in given if value not in ("answer", "full", *get_args(TagForm))):
+    for value in (value for value in given if value not in DECLARATIONS):
         raise ConfigError(
             f"--reward-sees {value}: give answer, or full for the reasoning and the answer, or full_with_tag or "
             "full_without_tag"

@@ -42,6 +42,7 @@ from nemo_aligner.resolver.reward_flags import (
     threshold_of,
 )
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
+from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
 from nemo_aligner.rewards.sources import (
     ACCEPTED_ANSWERS,
@@ -149,6 +150,7 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
         _set_rewards(draft, flags)
     except UnsupportedValueType as error:
         raise ConfigError(f"--kwargs: a run cannot store the value of {error.key}, such as a date; quote it") from None
+    _keep_reward_rules(request)
     if draft[ACCEPTED_ANSWERS] is None and reads_alternatives(draft.values.model.rs):
         draft.overwrite(ACCEPTED_ANSWERS, True, Origin.DERIVED, "the reward accepts any entry of a list")
     if draft[WHOLE_LISTS] is None and compares_json(draft.values.model.rs):
@@ -367,6 +369,16 @@ def _set_rewards(draft: Draft, flags: Flags) -> None:
                 if not draft.is_given(f"{key}.{name}"):
                     section[name] = seconds
                     draft.mark([f"{key}.{name}"], Origin.IMPLIED, "--timeout")
+
+
+def _keep_reward_rules(request: TrainRequest) -> None:
+    """Set what a resumed run's rewards see, and whether it adds `get_reward`, before any function is loaded."""
+    draft, earlier = request.draft, request.earlier
+    sections = function_sections(draft.values.model.rs).items()
+    keys = [f"{key}.sees" for key, each in sections if value_at(earlier, f"{key}.target") == each.get("target")]
+    for key in [*keys, _ADD_REWARD]:
+        if draft[key] in UNDECIDED and value_at(earlier, key) not in UNDECIDED:
+            draft.overwrite(key, value_at(earlier, key), Origin.AUTOMATIC, "as in the resumed run")
 
 
 def _completed_by_environment(request: TrainRequest) -> TrainRequest:

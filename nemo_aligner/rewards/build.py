@@ -5,7 +5,6 @@ servers can do without.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING
 
 from omegaconf import DictConfig
@@ -14,11 +13,8 @@ from nemo_aligner.data.settings import saved_schema
 from nemo_aligner.distributed.agreement import is_replica_source
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.functions.instances import start_processes
-from nemo_aligner.rewards.functions.loaded import tag_choices_of
-from nemo_aligner.rewards.functions.opening_tag import TagChoice
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.scorer import PythonRewardModel
-from nemo_aligner.rewards.functions.tag_warning import warn_of_uncertain_tags
 from nemo_aligner.rewards.schema_gate import SchemaGate
 from nemo_aligner.rewards.scorer import Scorer
 from nemo_aligner.rewards.settings import RemoteSettings
@@ -72,15 +68,10 @@ def build_scorer(
         tokenizer: the policy's; None if the rollouts come with their text.
         schema: the JSON Schema that answers must satisfy, as text; see `SchemaGate`.
     """
-    choices: list[TagChoice] = []
 
     def build(source: RewardSource) -> "PythonRewardModel | RemoteGPTRMClient":
         if source.target is not None:
-            processes = processes_of(source)
-            for process in processes:
-                process.tag, process.warns_alone = processes[0].tag, len(sources) == 1
-            choices.extend(tag_choices_of(processes[:1]))
-            return PythonRewardModel(processes, tokenizer, end_strings)
+            return PythonRewardModel(processes_of(source), tokenizer, end_strings)
         from nemo_aligner.rewards.reward_models.client import RemoteGPTRMClient
 
         assert source.remote_rm is not None
@@ -91,7 +82,7 @@ def build_scorer(
         scorer: Scorer = rewards[""]
     else:
         terms = {name or name_of(each): (each.weight, rewards[name]) for name, each in sources.items()}
-        scorer = WeightedSum(terms, after_batch=partial(warn_of_uncertain_tags, choices))
+        scorer = WeightedSum(terms)
     return SchemaGate(scorer, schema, tokenizer, end_strings) if schema else scorer
 
 

@@ -13,7 +13,6 @@ _READ_ANSWERS = GRADERS.keys() - {"pattern"}  # these graders remove the reasoni
 # Each view in words, and the value of the flag that changes it
 _VIEWS = {
     "answer": ("the answer without reasoning", "full"),
-    "full": ("the reasoning and the answer", "answer"),
     "full_with_tag": (
         "the reasoning and the answer, with the opening tag even if the prompt wrote it",
         "full_without_tag",

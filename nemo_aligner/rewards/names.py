@@ -14,7 +14,7 @@ PACKAGE = "nemo_aligner.rewards.graders."
 # Each grader's class, and what it measures, as a model card states it.
 _BUILT_IN = {
     "math": ("maths.MathAnswer", "1 if the final answer equals the reference mathematically"),
-    "exact_match": ("texts.ExactMatch", "1 if the response states the reference text"),
+    "exact_match": ("texts.ExactMatch", "1 if the answer equals the reference text"),
     "label": ("labels.Label", "1 if the response is only the reference label"),
     "multiple_choice": ("texts.MultipleChoice", "1 if the response names the correct choice"),
     "pattern": ("texts.Pattern", "1 if the response matches a regular expression"),

@@ -29,10 +29,9 @@ class FunctionSettings(Section):
     total_timeout_s: float = Field(3600, gt=0, description="time limit in seconds for one batch, including all retries")
     sees: Literal["auto", "answer", "full", "full_with_tag", "full_without_tag"] = Field(
         "auto",
-        description="answer: responses without their reasoning; full: with it, and with an opening tag that the "
-        "prompt wrote unless made-up responses score better without it; full_with_tag, full_without_tag: set that "
-        "form without such a trial; auto: as in the resumed run, otherwise the function's attribute reward_sees, "
-        "otherwise full if its code mentions a reasoning tag",
+        description="answer: responses without their reasoning; full or full_with_tag: with it, and with an opening "
+        "tag that the prompt wrote; full_without_tag: without that tag, as in TRL; auto: as in the resumed run, "
+        "otherwise the function's attribute reward_sees, otherwise answer",
     )
 
     def __post_init__(self):

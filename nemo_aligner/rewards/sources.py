@@ -43,7 +43,7 @@ class RewardSource:
         limits = TimeLimits(self.first_timeout_s, self.timeout_s, self.total_timeout_s)
         source = Source(self.key, self.full_target)
         return FunctionProcess(
-            source, self.full_kwargs, limits, self.key != ONLY, self.completions, self.sees, signature, self.weight < 0
+            source, self.full_kwargs, limits, self.key != ONLY, self.completions, self.sees, signature
         )
 
     @property
@@ -56,9 +56,13 @@ class RewardSource:
         """Whether it is the grader `label`, which accepts only the names of the labels."""
         return short_name(str(self.target)) == "label"
 
-    def with_labels(self, labels: LabelSet | None) -> "RewardSource":
-        """Return the source with this label set, if it reads one."""
-        return replace(self, labels=tuple(labels.entries)) if labels and self.reads_labels else self
+    def with_labels(self, labels: LabelSet | None, are_given: bool) -> "RewardSource":
+        """Return the source with this label set, if it reads one.
+
+        A set that was only detected must not change a verdict. So only `label` gets it, to check its references.
+        """
+        is_used = labels and self.reads_labels and (are_given or labels.values or self.is_label_grader)
+        return replace(self, labels=tuple(labels.entries)) if labels and is_used else self
 
     @property
     def full_target(self) -> str:
@@ -78,13 +82,13 @@ def reward_sources(cfg: DictConfig) -> dict[str, RewardSource]:
     rs, data = cfg.model.rs, cfg.model.data
     if data.data_impl == "rollouts" and data.get("validation_impl") in (None, "rollouts"):
         return {}
-    labels = saved_labels(data)
+    labels = saved_labels(data), data.get("labels") is not None
     if rs.get("rewards") is None:
         entry = {**(rs.get("reward") or {}), "remote_rm": cfg.get("remote_rm")}
-        return {"": RewardSource(ONLY, "remote_rm", **entry).with_labels(labels)}
+        return {"": RewardSource(ONLY, "remote_rm", **entry).with_labels(*labels)}
     keys = {name: f"model.rs.rewards.{name}" for name in rs.rewards}
     return {
-        name: RewardSource(key, f"{key}.remote_rm", **rs.rewards[name]).with_labels(labels)
+        name: RewardSource(key, f"{key}.remote_rm", **rs.rewards[name]).with_labels(*labels)
         for name, key in keys.items()
     }
 

@@ -3,8 +3,6 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from nemo_aligner.labels import LabelSet
-
 
 @dataclass(frozen=True)
 class Traits:
@@ -14,7 +12,7 @@ class Traits:
         is_grader: it is a `Grader`.
         reads_tags, in_words, check_record, advice, expected_endings: see `Grader`; None where it keeps the default.
         takes_objects: its reference is a whole object or list, not a value within one.
-        labels_in_prose: the label set, if the grader accepts a label among other text.
+        has_substring_option: an option would make the grader accept a reference among other text.
         is_openai_grader: it runs a user's grader in OpenAI's form; see `OpenAIGrader`, also for the other attributes.
     """
 
@@ -29,5 +27,5 @@ class Traits:
     detail_names: Sequence[str] = ()
     record_keys: frozenset[str] = frozenset()
     expected_endings: Callable[[Mapping], list[str]] | None = None
-    labels_in_prose: LabelSet | None = None
+    has_substring_option: bool = False
     takes_objects: bool = False

@@ -1,6 +1,6 @@
 """Weighted sum of several rewards of any kind."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -17,11 +17,10 @@ class WeightedSum(Scorer):
 
     Args:
         rewards: name -> (weight, an object with `infer_rm`).
-        after_batch: called when all rewards have scored a batch, or one of them has failed.
     """
 
-    def __init__(self, rewards: Mapping[str, tuple[float, Any]], after_batch: Callable[[], None] = lambda: None):
-        self.rewards, self.part_names, self._after_batch = rewards, [*rewards], after_batch
+    def __init__(self, rewards: Mapping[str, tuple[float, Any]]):
+        self.rewards, self.part_names = rewards, [*rewards]
         self._scorers = {name: (weight, Adapter(reward)) for name, (weight, reward) in rewards.items()}
         self.description = {name: [weight, each.description] for name, (weight, each) in self._scorers.items()}
         self.record_keys = frozenset(key for _, each in self._scorers.values() for key in each.record_keys)
@@ -30,7 +29,7 @@ class WeightedSum(Scorer):
 
     def infer_rm(self, rollout_batch: Mapping) -> ScoresFuture:
         futures = {name: (weight, each.infer_rm(rollout_batch)) for name, (weight, each) in self._scorers.items()}
-        return _SumFuture(futures, self._after_batch)
+        return _SumFuture(futures)
 
     def close(self) -> None:
         for _, scorer in self._scorers.values():
@@ -38,17 +37,14 @@ class WeightedSum(Scorer):
 
 
 class _SumFuture(ScoresFuture):
-    def __init__(self, futures: Mapping[str, tuple[float, ScoresFuture]], after_batch: Callable[[], None]):
-        self._futures, self._after_batch = futures, after_batch
+    def __init__(self, futures: Mapping[str, tuple[float, ScoresFuture]]):
+        self._futures = futures
 
     def wait(self, timeout_s: float) -> bool:
         return all(future.wait(timeout_s) for _, future in self._futures.values())
 
     def scores(self) -> Scores:
-        try:
-            parts = {name: _named(name, future) for name, (_, future) in self._futures.items()}
-        finally:
-            self._after_batch()
+        parts = {name: _named(name, future) for name, (_, future) in self._futures.items()}
         lost = {row: why for scores in parts.values() for row, why in scores.lost.items()}
         unjudged = {row: why for scores in parts.values() for row, why in scores.unjudged.items()}
         unweighted = {name: scores.rewards.float() for name, scores in parts.items()}

@@ -124,6 +124,7 @@ def read_records(
 
     Rows for which `read_row` raises ValueError are skipped.
     """
+    form = form.for_file(file)
     for row, fields in zip(rows, file.read(rows), strict=True):
         try:
             yield file, row, read_row(fields, form)

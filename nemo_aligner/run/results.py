@@ -8,8 +8,8 @@ import pandas as pd
 
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.template import has_chat_template, template_of
+from nemo_aligner.checkpoint.archive_step import step_of_archive
 from nemo_aligner.checkpoint.final_archive import is_ahead_of_checkpoints
-from nemo_aligner.checkpoint.to_archive import step_of_archive
 from nemo_aligner.command_advice import advised_command
 from nemo_aligner.configuration.flags import SFT_STEPS
 from nemo_aligner.configuration.settings import RunSettings
@@ -23,6 +23,7 @@ from nemo_aligner.report.best_step import (
     reason_for_more_sft,
     reasons_to_continue,
     unkept_best_in_words,
+    until_handed_over,
     warm_up_in_words,
 )
 from nemo_aligner.report.confusion import labels_in_words
@@ -53,10 +54,7 @@ def show_results(
     losses = read_losses(log_dir / "rollouts")
     last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
     export = {"output": output, "with_prompt": parts == "all", "plain_prompt": parts == "none"}
-    # The scores are those of the model that the run hands over.
-    archive = _archive_in(log_dir, settings)
-    step = step_of_archive(archive) if archive else None
-    scores = heldout if step is None or heldout.empty else heldout[heldout.step <= step]
+    scores = until_handed_over(log_dir, heldout)
     for paragraph in (
         [*typical_examples(scores)],
         [

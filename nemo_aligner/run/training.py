@@ -61,9 +61,7 @@ from nemo_aligner.precision import PRECISION
 from nemo_aligner.report.earlier_scores import set_scores_aside
 from nemo_aligner.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
-from nemo_aligner.rewards.functions.loaded import tag_choices_of
-from nemo_aligner.rewards.functions.tag_warning import warn_of_uncertain_tags
-from nemo_aligner.rewards.functions.trial import check_references, try_opening_tag
+from nemo_aligner.rewards.functions.trial import check_references
 from nemo_aligner.run.call_warnings import compares_calls, warn_of_few_calls, without_needless_advice
 from nemo_aligner.run.header import show_header
 from nemo_aligner.run.hosts import check_hosts
@@ -215,17 +213,9 @@ def check_user_code(config: RunConfig, user_code: UserCode, model: str | None = 
     records, scoring = list(first_scored_records(config.values.model.data, NUM_CHECKED_RECORDS)), config.scoring
     model = model or config.settings.pretrained_checkpoint.restore_from_path
     check_chat_template(model, prompts_to_render(config.values.model.data), RecordForm.of(config.values.model.data))
-    tokenize, tools = lambda *given: _tokenized(load_tokenizer(model), *given), user_code.tools(scoring)
-    functions = user_code.try_out(scoring, records, tokenize)
+    functions = user_code.try_out(scoring, records, lambda *given: _tokenized(load_tokenizer(model), *given))
     check_references(functions, chain(records, used_prompts(config)), len(user_code.reward_sources(scoring)))
     warn_of_hidden_keys(functions, records)
-    if (folder := config.settings.exp_manager.explicit_log_dir) is not None:
-        user_code.keep_tag_choices_in(Path(folder), may_save=False)
-    for function in functions.values() if is_first_process() else ():  # the other ranks read the saved result
-        try_opening_tag(function, records, tokenize, tools and tools.begun)
-    choices = tag_choices_of([*functions.values()])
-    if not any(choice.awaits_responses for choice in choices):  # otherwise the one warning follows the first batch
-        warn_of_uncertain_tags(choices)
     data, max_length = config.values.model.data, config.settings.model.rs.length_params.max_length
     if data.data_impl != "mmap":
         paths = [*paths_of(data, "train"), *paths_of(data, "validation")]
@@ -307,7 +297,6 @@ def _set_up(
     init_distributed(trainer, model, cfg.model.get("transformer_engine", False))
     _join_user_code(config, user_code, model.tokenizer)
     trainer.tracked_settings |= user_code.reward_rules(scoring)
-    user_code.keep_tag_choices_in(log_dir, may_save=is_first_process())
 
     train_ds, train_dataloader, val_dataloader = build_data(
         cfg, model, resumed_state, log_dir, supervisor.trainer_class is not None

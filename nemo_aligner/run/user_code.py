@@ -5,7 +5,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import product
-from pathlib import Path
 
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import EnvironmentPool, pool_of
@@ -61,8 +60,8 @@ class UserCode(contextlib.ExitStack):
         Raises ConfigError if the function cannot be loaded.
         """
         identity = source.key, source.name, source.target
-        # Of these settings, the process depends only on the sign of the weight.
-        source = replace(source, remote_rm=None, weight=-1.0 if source.weight < 0 else 1.0, num_workers=1)
+        # The process does not depend on these settings.
+        source = replace(source, remote_rm=None, weight=1.0, num_workers=1)
         if identity in self._functions:
             known, process = self._functions[identity]
             if source in (known, replace(known, sees=process.signature.view)):
@@ -71,15 +70,6 @@ class UserCode(contextlib.ExitStack):
         process = self.enter_context(contextlib.closing(source.start(self._adopted.get(identity))))
         self._functions[identity] = source, process
         return process
-
-    def keep_tag_choices_in(self, folder: Path, may_save: bool) -> None:
-        """Load from a run's `folder` whether each reward function should get the opening reasoning tag (`<think>`).
-
-        This applies to the reward functions that were requested so far. With `may_save`, decisions that are made later
-        are written to the folder too; see `TagChoice.keep_in`.
-        """
-        for _, process in self._functions.values():
-            process.keep_tag_choice_in(folder, may_save)
 
     def reward_columns(self, sources: Collection[RewardSource], record: dict) -> list[str]:
         """Return the columns of a prompt's record that these rewards read and that may hold the reference answer.
@@ -117,10 +107,10 @@ class UserCode(contextlib.ExitStack):
         """Return the rewards `sources`, plus the environment's `get_reward` if it has one that is to be added.
 
         `weight` is the weight of `get_reward` in the sum; 0 leaves it out. `is_added` is the setting `add_reward`. If
-        that is undecided, the weight and the code of the reward functions decide.
+        that is undecided, `get_reward` is added.
 
         Raises:
-            ConfigError: if there is no reward.
+            ConfigError: if there is no reward, or if a reward function may count `get_reward` too, and nothing decides.
         """
         if any(source.target == ENVIRONMENT_REWARD for source in sources.values()):
             if tools is None or not tools.has_reward:
@@ -129,16 +119,20 @@ class UserCode(contextlib.ExitStack):
             return {"environment": replace(*sources.values(), weight=weight)} if is_scaled else sources
         if tools is None or not tools.has_reward or not sources or weight == 0:
             return sources
-        if is_added is None:
-            functions = [self.function(each).signature for each in sources.values() if each.target]
-            is_added = weight != 1 or tools.needs_reward_added(functions)
-        return with_environment_reward(sources, weight) if is_added else sources
+        for source in sources.values() if is_added is None and weight == 1 else ():
+            if source.target and self.function(source).signature.reads_environments:
+                raise ConfigError(
+                    f"{short_name(source.target)} can read the environments, which have a get_reward of their own; "
+                    "give --environment-weight 1 to add that to your rewards, or --environment-weight 0 if they count "
+                    f"it already (in a config, set {KEY}.add_reward)"
+                )
+        return sources if is_added is False else with_environment_reward(sources, weight)
 
     def reward_rules(self, scoring: Scoring) -> dict[str, object]:
         """Return the effective values, by dotted key, of the reward settings that the user may leave undecided.
 
         They are each reward function's `sees` (whether it gets the reasoning or only the answer), and the environment's
-        `add_reward` (whether its `get_reward` is added). Undecided values follow from the code of the rewards.
+        `add_reward` (whether its `get_reward` is added).
         """
         sources, tools = self.reward_sources(scoring), self.tools(scoring)
         functions = [each for each in sources.values() if each.target not in (None, ENVIRONMENT_REWARD)]

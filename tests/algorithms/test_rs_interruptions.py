@@ -116,6 +116,9 @@ def reward_of_nan(prompts, responses):
     return [float("nan")] * len(prompts)
 
 
+failing_reward.reward_sees = leaving_reward.reward_sees = reward_of_nan.reward_sees = "answer"
+
+
 @pytest.mark.parametrize(
     "function, message",
     [("failing_reward", "RuntimeError: no idea for row 0 of 2"), ("reward_of_nan", "nan, which is not a finite")],

@@ -19,12 +19,13 @@ from nemo.utils import AppState, exp_manager
 from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint import background_save, final_archive, full_disk, model_part, resuming, saving
+from nemo_aligner.checkpoint.archive_step import RUN_STEP, step_of_archive
 from nemo_aligner.checkpoint.background_save import PARTIAL, HostMemory, is_complete
 from nemo_aligner.checkpoint.in_flight import COUNTERS, failing_on_all_ranks
 from nemo_aligner.checkpoint.in_flight import Checkpoints as Saves
 from nemo_aligner.checkpoint.ranking import CALLBACK_STATE
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_counters
-from nemo_aligner.checkpoint.to_archive import RUN_STEP, step_of_archive, write_archive
+from nemo_aligner.checkpoint.to_archive import write_archive
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.compat.nemo import archive_writer
 from nemo_aligner.errors import ConfigError

@@ -12,9 +12,9 @@ from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.loading.carried_settings import carried_by, carried_settings
 from nemo_aligner.loading.options import NO_OPTIONS
-from tests.commands.test_with_prompt import REWARD, TEMPLATE, rendered, save_model
 from tests.support.commands import in_a_process
 from tests.support.files import read, write
+from tests.support.prompted_models import REWARD, TEMPLATE, rendered, save_model
 from tests.support.sft import user
 
 PROMPT = "s:Be ${brief}.<|endoftext|>u:Sort: %s!<|endoftext|>akind:"

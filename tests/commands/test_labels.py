@@ -91,12 +91,12 @@ def test_a_function_gets_the_numbers_of_the_column_that_it_reads(cli):  # noqa: 
     assert [row["reward"] for row in read("runs/evaluation/films.jsonl")] == [0, 1] * 20
 
 
-def test_exact_match_gets_the_labels_and_explains_a_wrong_case(cli, log_lines):  # noqa: F811
-    said = ["It is definitely not spam."] * 7 + ["Not spam"]
+def test_exact_match_explains_a_wrong_case(cli, log_lines):  # noqa: F811
+    said = ["The answer is not spam."] * 7 + ["Not spam"]
     write("rows.jsonl", [{**row, "response": response} for row, response in zip(SPAM, said, strict=False)])
     printed = cli("score rows.jsonl --reward exact_match")
     assert [row["reward"] for row in read("rows.jsonl")] == [0, 1, 1, 1, 0, 1, 1, 0]
-    assert "correct label in another case" in "".join([printed, *log_lines])
+    assert "only in case" in "".join([printed, *log_lines])
 
 
 @pytest.mark.parametrize(

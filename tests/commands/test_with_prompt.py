@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from huggingface_hub import ModelCard
 from omegaconf import OmegaConf
-from transformers import AutoTokenizer
 
 from nemo_aligner.chat.preamble import with_preamble
 from nemo_aligner.chat.shared_prompt import SharedPrompt
@@ -16,34 +15,19 @@ from nemo_aligner.convert.export.training_facts import training_facts
 from nemo_aligner.rewards.names import GRADERS
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
+from tests.support.prompted_models import REWARD, TEMPLATE, rendered, save_model
 from tests.support.sft import assistant, user
 from tests.support.shared_prompts import system
 from tests.support.shortcuts import WITH_REPORT
 
-TEMPLATE = (
-    "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}<|endoftext|>{% endfor %}"
-    "{% if add_generation_prompt %}a{{ tone }}:{% endif %}"
-)
 OPENING = [system("secret ${rule}"), user("one fox"), assistant("dog")]
 RENDERED = "s:secret ${rule}<|endoftext|>u:one fox<|endoftext|>a:dog<|endoftext|>u:%s<|endoftext|>akind:"
-REWARD = "--reward", "mine.py:length"
 TRAIN = "--prompts private.jsonl --reward mine.py:length --batch-size 4 -n 2 --max-length 4 --train-on-truncated"
 TRAIN = *TRAIN.split(), "--chat-template-kwargs", "{tone: kind}"
 
 
-def save_model(tiny_hf, folder):
-    shutil.copytree(tiny_hf, folder / "model")
-    (folder / "model/chat_template.jinja").write_text(TEMPLATE)
-    (folder / "model/README.md").write_text("---\nlicense: mit\n---\nThe original's card.\n")
-
-
 def chats(*opening, **columns):
     return [{"messages": [*opening, user(f"fox {n}")], **columns} for n in range(20)]
-
-
-def rendered(folder, messages, **variables):
-    render = AutoTokenizer.from_pretrained(folder).apply_chat_template
-    return render(messages, tokenize=False, add_generation_prompt=True, **variables)
 
 
 def prompt_of_snippet(run):

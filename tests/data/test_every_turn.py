@@ -110,7 +110,7 @@ def test_greetings_and_turns_of_weight_zero_are_only_context(tmp_path):
 
 
 def test_rows_without_turns_are_read_as_without_the_flag(tmp_path):
-    rows = [{"question": "2 + 2?", "choices": ["3", "4"], "answer": 1}, {"text": "1 +", "answer": "1"}]
+    rows = [{"question": "2 + 2?", "choices": ["3", "4"], "answer": 0}, {"text": "1 +", "answer": "1"}]
     assert list(opened(tmp_path, rows)) == list(opened(tmp_path, rows, every_turn=False))
 
 

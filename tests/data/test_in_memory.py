@@ -354,7 +354,7 @@ def test_the_model_never_gets_a_description(column):
         ({"prompt": "a?"}, "input", True),
         ({"prompt": "a?"}, "query", True),
         ({"text": ""}, "question", True),
-        ({"question": "a?"}, "input", False),
+        ({"question": "a?"}, "input", True),
         ({"question": "a?"}, "query", False),
         ({"question": "a?"}, "gold", False),
         ({"text": "a?"}, "context", False),

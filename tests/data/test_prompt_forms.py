@@ -73,11 +73,9 @@ UNDERSTOOD = {
     "ifeval": ({"key": 1, "prompt": "q", "instruction_id_list": ["a"], "kwargs": [{"n": None}]}, [Q], None),
     "mbpp": ({"text": "Write f", "code": "def f", "test_list": ["assert"]}, {"text": "Write f"}, None),
     "llama2 chats as text": ({"text": "<s>[INST] q [/INST] a </s>"}, {"text": "<s>[INST] q [/INST]"}, "a"),
-    "mmlu in columns that count from 1": (
-        {"question": "q", "A": "x", "B": "y", "C": "z", "answer": 2}, "q\nA. x\nB. y\nC. z", "B"
-    ),
     "numbers that are no options": ({"question": "q", "a": 6, "b": 7, "answer": 42}, [Q], 42),
-    "svamp": ({"Body": "b", "Question": "q", "Answer": "2"}, "b\n\nq", "2"),
+    "an email's body is only a column": ({"Body": "b", "Question": "q", "Answer": "2"}, "q", "2"),
+    "question with an input": ({"question": "q", "input": "i", "answer": "2"}, "q\n\ni", "2"),
     "a prompt with its input": ({"prompt": "q", "input": "x", "output": "a"}, "q\n\nx", "a"),
     "alpaca with turns before": (
         {"instruction": "q2", "input": "", "output": "a2", "history": [["q", "a"]]}, [Q, A, Q2], "a2"
@@ -183,9 +181,9 @@ REFUSED = [
     ({"question": "q", "choices": [["x"]]}, {}, 'the options under "choices" are'),
     ({"question": "q", "choices": ["1", "2", "0"], "answer": "1"}, {}, "write its letter, A or B"),
     (
-        {"question": "q", "A": "x", "B": "y", "C": "z", "answer": 0},
+        {"question": "q", "A": "x", "B": "y", "C": "z", "answer": 7},
         {},
-        "the answer 0 is not one of the options under A, B, C; write its letter, or, if these are not options, name",
+        "the answer 7 is not one of the options under A, B, C; write its letter, or, if these are not options, name",
     ),
     ({"messages": [A]}, {}, "only assistant messages"),
     ({"messages": [{"role": "user", "content": " "}]}, {}, "the question is empty"),

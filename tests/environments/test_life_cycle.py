@@ -139,7 +139,7 @@ def test_an_instance_that_hangs_is_closed(closing):
 
 def test_a_reward_queries_the_live_instance(closing):
     pool, function = closing(with_tools("office.py:Desk", ())), closing(start_reward_function("office.py:notes"))
-    pool.keep_alive = function.signature.environment_attributes is not None
+    pool.keep_alive = function.signature.reads_environments
     states = [play(pool, "abc", episode=0), play(pool, "a", "b", "cd", episode=1)]
     assert score(function, states).rewards.tolist() == [1 + 3, 3 + 4]
     pool.drop(0)

@@ -8,11 +8,11 @@ import pytest
 
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.environments.pool import with_tools
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.scorer import running_rewards
 from nemo_aligner.resolver.offline_request import rewards_of
 from nemo_aligner.rewards.find_function import Source, find_named
 from nemo_aligner.rewards.functions.process import start_reward_function
-from nemo_aligner.rewards.functions.scorer import load_reward_function
 from nemo_aligner.run.user_code import UserCode
 from tests.support.episodes import play, score
 from tests.support.resolving import given, request_of
@@ -114,10 +114,6 @@ def copies(environments):
 '''
 
 CALLERS = '''
-import functools, operator
-import lake_helpers as helpers
-
-
 class Lake:
     calls = 0
 
@@ -131,76 +127,17 @@ class Lake:
         self.calls += 1
         return 0.5 * self.calls
 
-    def total(self):
-        return self.bonus + 1
-
-    @property
-    def bonus(self):
-        return self.get_reward()
-
-    def depth(self):
-        return 7
-
 
 def direct(environments): return [each.get_reward() for each in environments]
-def gated(responses, **more):
-    return [x.get_reward() if r == "?" else 0 for r, x in zip(responses, more["environments"])]
-def by_method(environments): return [each.total() for each in environments]
-def by_helper(environments): return list(map(helpers.own_reward, environments))
-def by_name(environments): return [getattr(each, "get_reward")() for each in environments]
-def unbound(environments): return list(map(Lake.get_reward, environments))
-TABLE = {"own": operator.methodcaller("get_reward")}
-def by_table(environments): return list(map(TABLE["own"], environments))
-def _scaled(environments, scale): return [scale * value for value in direct(environments)]
-scaled = functools.partial(_scaled, scale=2)
-
-
-class ByClass:
-    def __call__(self, environments): return [self._one(each) for each in environments]
-    def _one(self, environment): return environment.get_reward()
-
-
-class Rubric:
-    def outcome(self, environment): return environment.get_reward()
-    def get_reward(self, text): return len(text)
-
-
-PARTS, WEIGHTED, NAME = [Rubric()], {"all": [(2, helpers.own_reward)]}, "get_reward"
-def by_object(environments): return [part.outcome(each) for part in PARTS for each in environments]
-def nested(environments): return [w * part(each) for w, part in WEIGHTED["all"] for each in environments]
-def by_constant(environments): return [getattr(each, NAME)() for each in environments]
-
-
-def local_import(environments):
-    from lake_helpers import own_reward
-    return [own_reward(each) for each in environments]
-
-
-def other_object(responses, environments):
-    rubric = Rubric()
-    return [rubric.get_reward(response) for response in responses]
-
-
-def other_method(environments): return [each.depth() for each in environments if isinstance(each, Lake)]
-def other_module(environments): return [helpers.get_reward(each) for each in environments]
 def no_environment(responses): return [1.0] * len(responses)
-
-
-class OwnMethod:
-    def __call__(self, environments): return [self.get_reward(each) for each in environments]
-    def get_reward(self, environment): return environment.depth()
 '''
-HELPERS = "def own_reward(x): return x.get_reward()\ndef get_reward(x): return x.depth()\n"
-CALLING = ["direct", "gated", "by_method", "by_helper", "by_name", "unbound", "by_table", "scaled", "ByClass"]
-CALLING += ["by_object", "nested", "by_constant", "local_import"]
-NOT_CALLING = ["other_method", "other_module", "no_environment", "OwnMethod", "other_object"]
 
 
 @pytest.fixture(scope="module")
 def closing(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
         patch.chdir(tmp_path_factory.mktemp("environments"))
-        for name, code in {"notebooks": OBJECTS, "lakes": CALLERS, "lake_helpers": HELPERS}.items():
+        for name, code in {"notebooks": OBJECTS, "lakes": CALLERS}.items():
             Path(f"{name}.py").write_text(code)
         Path("prompts.jsonl").write_text(json.dumps({"question": "?"}))
         yield lambda resource: stack.enter_context(contextlib.closing(resource))
@@ -238,19 +175,25 @@ def lake(closing):
     return closing(with_tools("lakes.py:Lake", ()))
 
 
-@pytest.mark.parametrize("name", [*CALLING, *NOT_CALLING])
-def test_get_reward_is_added_unless_the_reward_calls_it(lake, name):
-    assert lake.needs_reward_added([load_reward_function(f"lakes.py:{name}", {}).signature]) == (name in NOT_CALLING)
+def test_a_reward_that_takes_the_environments_needs_their_weight(lake):
+    running = running_rewards(rewards_of(given(reward=["lakes.py:direct"])), [], tools=lake)
+    with pytest.raises(ConfigError, match=r"--environment-weight 1 to add .* --environment-weight 0"), running:
+        pass
 
 
-@pytest.mark.parametrize(("name", "added"), [("direct", []), ("other_method", ["environment"])])
-def test_generate_and_evaluate_count_get_reward_once(lake, name, added):
-    with running_rewards(rewards_of(given(reward=[f"lakes.py:{name}"])), [], tools=lake) as rewards:
+@pytest.mark.parametrize(
+    ("name", "weight", "added"),
+    [("direct", 0, []), ("direct", 1, ["environment"]), ("no_environment", None, ["environment"])],
+)
+def test_generate_and_evaluate_count_get_reward_once(lake, name, weight, added):
+    arguments = given(reward=[f"lakes.py:{name}"], environment="lakes.py:Lake", environment_weight=weight)
+    with running_rewards(rewards_of(arguments), [], tools=lake) as rewards:
         assert list(rewards.functions) == [name, *added]
 
 
 def test_training_calls_get_reward_once(closing):
     flags = {"environment": "lakes.py:Lake", "reward": ["lakes.py:direct"], "prompts": ["prompts.jsonl"]}
+    flags["environment_weight"] = 0
     cfg = request_of("model", flags, [], Path("run")).draft.values
     with UserCode() as user_code:
         (source,) = user_code.reward_sources(Scoring.of(cfg)).values()

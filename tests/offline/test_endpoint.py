@@ -187,7 +187,7 @@ def test_episodes_with_tools(cli, server):
 
     server.answer = answer
     cli("generate", server.url, "--prompts chats.jsonl --environment counter.py:Counter --reward counter.py:reached",
-        "--min-reward 1.5 --concurrency 2 --output sft.jsonl")  # fmt: skip
+        "--environment-weight 1 --min-reward 1.5 --concurrency 2 --output sft.jsonl")  # fmt: skip
     rows = read("sft.jsonl")
     assert [row["messages"][-1]["content"] for row in rows] == [f"It is {n + 2}." for n in range(1, 6)]
     assert rows[0]["messages"][1]["tool_calls"][0]["function"]["arguments"] == {"amount": 2}
@@ -219,3 +219,12 @@ def test_a_score_that_covers_only_some_prompts_is_an_error(cli, server):
     Path("half.py").write_text("def f(responses, answer):\n    return [1.0 if x % 2 else None for x in answer]\n")
     said = cli("evaluate", server.url, "--prompts chats.jsonl --reward half.py:f", code=1)
     assert "3 of 6 prompts lack a response or a reward" in said
+
+
+def test_documents_are_sent_or_refused(cli, server):
+    write("rag.jsonl", [{"question": "Who?", "documents": [{"text": "Bob did it."}]}])
+    with pytest.raises(AssertionError, match="the column 'documents' does not reach it"):
+        cli("generate", server.url, "--prompts rag.jsonl --output a.jsonl")
+    mapped = '{"chat_template_kwargs.documents":"documents"}'
+    cli("generate", server.url, "--prompts rag.jsonl --output b.jsonl --columns", mapped)
+    assert server.requests[-1]["chat_template_kwargs"] == {"documents": [{"text": "Bob did it."}]}

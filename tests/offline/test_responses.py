@@ -21,6 +21,7 @@ def seen(responses, reasoning):
 FORMAT = """
 def tags(completions):
     return [float(each[0]["content"].startswith("<think>") and each.startswith("<think>")) for each in completions]
+tags.reward_sees = "full"
 """
 
 
@@ -75,7 +76,7 @@ def test_a_setting_is_no_reasoning(cli, setting):
 
 
 @pytest.mark.parametrize("content", ["<think>\nGuess 41.\n</think>\n\n42", PARTS])
-def test_rewards_get_the_answer_unless_they_look_for_tags(cli, server, content):
+def test_rewards_get_the_answer_unless_they_declare_more(cli, server, content):
     Path("sees.py").write_text(SEES)
     Path("form.py").write_text(FORMAT)
     server.answer = lambda request: reply(content)
@@ -84,8 +85,8 @@ def test_rewards_get_the_answer_unless_they_look_for_tags(cli, server, content):
     assert line["details"] == {"seen/answer": "42", "seen/reasoning": "Guess 41."} and line["reward_tags"] == 1
 
 
-def test_a_function_that_takes_the_reasoning_gets_the_answer_beside_a_format_reward(cli):
-    Path("both.py").write_text(SEES + FORMAT)
+def test_a_declaration_holds_only_for_its_own_function(cli):
+    Path("both.py").write_text(SEES + 'seen.reward_sees = "answer"' + FORMAT)
     write("r.jsonl", [{"question": "q", "response": "<think>41</think>42"}])
     cli("score r.jsonl --reward both.py:seen")
     assert read("r.jsonl")[0]["details"] == {"answer": "42", "reasoning": "41"}

@@ -126,21 +126,6 @@ def test_an_unknown_declaration_is_refused(cli):
     assert "its reward_sees is 'all'; set it to one of 'answer'," in cli("score r.jsonl --reward plain.py:seen", code=2)
 
 
-def test_one_warning_names_all_uncertain_functions_and_its_lines_end_it(cli):
-    code = "".join(f"def {name}(completions):\n    return ['</think>' in x for x in completions]\n" for name in "fg")
-    Path("tags.py").write_text(code)
-    write("r.jsonl", [{"text": f"q{n}<think>\n", "response": "so\n</think>\n8"} for n in range(3)])
-    command = "score r.jsonl --reward tags.py:f --reward tags.py:g --output"
-    said = cli(command, "guessed.jsonl")
-    pasted = [line.strip() for line in said.splitlines() if ".reward_sees = " in line]
-    assert said.count("it is not certain") == 1
-    assert pasted == ['f.reward_sees = "full_with_tag"', 'g.reward_sees = "full_with_tag"']
-    Path("tags.py").write_text(code + "\n".join(pasted))
-    said = cli(command, "declared.jsonl")
-    assert "it is not certain" not in said and "made-up" not in said
-    assert read("declared.jsonl") == read("guessed.jsonl")
-
-
 def test_a_slow_first_call_names_its_limit(cli):
     Path("slow.py").write_text("import time\ndef f(responses):\n    time.sleep(1.5)\n    return [1]\n")
     write("r.jsonl", [{"question": "q", "response": "8"}])
@@ -158,12 +143,3 @@ def test_rewards_are_written_as_the_function_gave_them(cli):
 def test_a_stored_reward_equals_the_one_that_is_computed_now():
     stored = from_line({"response": "8", "reward": 0.699999988079071, "reward_f": 0.123456789012}, Prompt(NO_TOKENS), 0)
     assert stored.score_fields() == {"reward": 0.7, "reward_f": 0.123456789012}
-
-
-@pytest.mark.parametrize(("kwargs", "is_told"), [("{}", True), ('{"strict":true}', False)])
-def test_accepted_responses_with_several_labels_are_counted(cli, kwargs, is_told):
-    both = "Some would call it positive. I classify it as negative."
-    rows = [{"answer": label, "response": text} for label in ("positive", "negative") for text in (both, label, label)]
-    write("r.jsonl", [{"question": str(n), **row} for n, row in enumerate(rows)])
-    said = cli("score r.jsonl --reward exact_match --kwargs", kwargs)
-    assert ("2 of the first 6 responses that exact_match has accepted name several labels" in said) == is_told

@@ -1,8 +1,9 @@
-"""The fallback for what a function sees, and the arguments that win over it."""
+"""What a function sees, and the arguments that win over it."""
 
 import pytest
 
 from nemo_aligner.chat.reasoning import Message
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import load_function
 from nemo_aligner.rewards.texts import response_text
@@ -14,27 +15,26 @@ RESPONSE = response_text(Message.parse({"role": "assistant", "content": TEXT}))
 @pytest.fixture
 def load(tmp_path):
     def loaded(code, sees="auto"):
-        (tmp_path / "mine.py").write_text(code, encoding="utf-8")
-        return load_function(Source("reward", f"{tmp_path}/mine.py:f"), {}, sees=sees)
+        file = tmp_path / f"mine_{len(list(tmp_path.iterdir()))}.py"  # a process imports a file only once
+        file.write_text(code, encoding="utf-8")
+        return load_function(Source("reward", f"{file}:f"), {}, sees=sees)
 
     return loaded
 
 
-@pytest.mark.parametrize(
-    ("line", "expected"),
-    [
-        ("pass  # drop <think> first", "8"),
-        ('"""Drops\n    </think> and [THINK]."""', "8"),
-        ('é = "é"; "<think>"', "8"),
-        ('"é"; tag = "<think>"', TEXT),
-        ('tag = "# <think>"', TEXT),
-        ('tag = f"<think>{1}"  # and so on', TEXT),
-    ],
-)
-def test_comments_and_docstrings_do_not_count(load, line, expected):
-    code = f"def f(responses):\n    {line}\n    return responses\n"
-    assert load(code)([""], [RESPONSE]) == [expected]
-    assert (load(code).description == load(code, "full").description) == (expected == TEXT)
+@pytest.mark.parametrize("line", ["pass  # drop <think> first", '"""Drops\n    </think> and [THINK]."""'])
+def test_comments_and_docstrings_do_not_count(load, line):
+    assert load(f"def f(responses):\n    {line}\n    return responses\n")([""], [RESPONSE]) == ["8"]
+
+
+@pytest.mark.parametrize("line", ['tag = "</think>"', 'def other(): return f"<think>{1}"', 'tag = "[THINK]"'])
+def test_a_mentioned_tag_needs_a_declaration_and_each_offered_line_works(load, line):
+    code = f"{line}\ndef f(responses):\n    return responses\n"
+    with pytest.raises(ConfigError, match="does not declare what it sees") as error:
+        load(code)
+    offered = [each.strip() for each in str(error.value).splitlines()[1:]]
+    assert [load(code + each)([""], [RESPONSE]) for each in offered] == [["8"], [TEXT], [TEXT]]
+    assert "TRL" in offered[-1] and load(code, "answer")([""], [RESPONSE]) == ["8"]
 
 
 @pytest.mark.parametrize(

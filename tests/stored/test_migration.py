@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import json
 from pathlib import Path
 
 import cloudpickle
@@ -27,11 +28,20 @@ OF_0_3 = {"trainer.precision": 32, "model.rs.environment.target": "a.py:B", "mod
         (OF_0_14 | {"model.rs.rounding": "stochastic"}, "model.rs.rounding", "stochastic"),
         (OF_0_14, "model.data.legacy_reading", None),
         (OF_0_14 | {SEES: "auto_0.5"}, SEES, None),
-        (OF_0_14 | {SEES: "full"}, SEES, "full"),
+        (OF_0_14 | {SEES: "full"}, SEES, "full_with_tag"),
     ],
 )
 def test_the_settings_of_a_checkpoint(stored, key, expected):
-    assert migration.upgraded_settings(stored, Path("checkpoint")).get(key) == expected
+    assert migration.upgraded_settings(stored, Path("run/checkpoints/last")).get(key) == expected
+
+
+@pytest.mark.parametrize(
+    ("finding", "view"), [("adds", "full_without_tag"), ("without", "full_without_tag"), ("with", "full_with_tag")]
+)
+def test_a_run_keeps_the_view_that_its_trial_of_the_opening_tag_found(tmp_path, finding, view):
+    (tmp_path / "opening_tag_1.json").write_text(json.dumps({"reward": "mine.py:f", "finding": finding}))
+    stored = OF_0_14 | {SEES: "full", "model.rs.reward.target": "mine.py:f"}
+    assert migration.upgraded_settings(stored, tmp_path / "checkpoints" / "last")[SEES] == view
 
 
 def test_nothing_is_guessed_for_numbered_settings():

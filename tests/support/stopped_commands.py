@@ -164,7 +164,6 @@ def _without_process(source, adopted=None):
     return SimpleNamespace(
         signature=function.signature,
         tag=None,
-        keep_tag_choice_in=function.keep_tag_choice_in,
         has_answered=True,
         **idle,
     )

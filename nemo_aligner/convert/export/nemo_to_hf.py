@@ -68,6 +68,7 @@ def export(
     all_stop_strings: bool = False,
     rounding: Rounding | None = None,
     prompt_parts: PromptParts = "flags",
+    keeps_published_dtype: bool = False,
 ) -> None:
     """Write the model in a `.nemo` archive, or the folder it was extracted to, as a Hugging Face folder.
 
@@ -78,7 +79,8 @@ def export(
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
     For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export;
-    see `export_rounding`. For `prompt_parts`, see `prompt_to_add`.
+    see `export_rounding`. For `prompt_parts`, see `prompt_to_add`. With `keeps_published_dtype`, the config names the
+    original's dtype whatever the weights have, for a folder that is only converted back.
 
     Raises:
         ConfigError: the input is not a complete archive of a supported model with its tokenizer, the adapters do not
@@ -99,7 +101,8 @@ def export(
             tokenizer = _write_tokenizer(Path(tokenizer_path), cfg, folder)
         config = hf_config(cfg, family, tokenizer)
         original = _original_files(archive, cfg, tokenizer_path)
-        config.dtype = _published_dtype(original, cfg) if precision is None else PRECISIONS[precision]
+        dtype = _published_dtype(original, cfg) if precision is None else PRECISIONS[precision]
+        config.dtype = _published_dtype(original, cfg) if keeps_published_dtype else dtype
         generation_config = OmegaConf.to_container(cfg.get("hf_generation_config") or OmegaConf.create())
         padding = {}
         if tokenizer.pad_token is None:
@@ -121,6 +124,7 @@ def export(
         if not _is_reward_model(cfg):
             add_stop_strings(folder, trained, tokenizer, all_stop_strings)
         write_extras(folder, trained, prompt_parts, bool(tokenizer.chat_template))
+        config.dtype = dtype
         cast = Cast(functools.partial(_dtype_of, config), export_rounding(cfg, lora_path, rounding))
         _write_weights(folder, config, family, hf_tensors(archive, family, config.vocab_size, lora_path, cast))
 

@@ -19,7 +19,7 @@ _NUM_READ = 100
 
 def prompts_in_words(path: str, form: RecordForm, with_example: bool = True) -> str:
     """The columns that make the prompt, those that rewards get, and an example, of a file that can be read."""
-    file = form.open(path)
+    form = form.for_file(file := form.open(path))
     readings = [read(record, form) for record in islice(file, _NUM_READ)]
     sources = Counter(_source(reading, form) for _, reading in readings)
     (source, _), *others = sources.most_common()

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_chat_in_json, is_valid_chat
-from nemo_aligner.data.nlp.choices import options_of, right_option, with_options
+from nemo_aligner.data.nlp.choices import may_be_option, options_of, right_option, with_options
 from nemo_aligner.data.nlp.columns import MISSING, find, longest_text, names_in, parsed
 from nemo_aligner.data.nlp.structured_values import is_data
 
@@ -16,9 +16,9 @@ _QUESTIONS = (
     "question", "instruction", "definition", "problem", "query", "question_stem", "question_text", "question_content",
     "prompt", "input", "inputs", "ctx", "turns.0",
 )  # fmt: skip
-# What a question is about stands before it; what an instruction is applied to, behind it.
-_BEFORE = ("context", "passage", "article", "body", "premise", "story")
-_BEHIND = ("input", "inputs", "context")
+# What a question is about stands before it, and its input behind it. An instruction's `context` is an input, too.
+_BEFORE = ("context", "passage", "article", "premise", "story")
+_BEHIND = ("input", "inputs")
 _ANSWERS = (
     "answer", "final_answer", "expected_answer", "correct_answer", "correct answer", "ground_truth",
     "reward_model.ground_truth", "answers", "answers_spans.spans", "best_answer", "best answer",
@@ -39,6 +39,7 @@ _HEADER = rf"(?:{_CONTROL_TOKEN})(?:assistant|model)\b|[|\uff5c](?:[Aa]ssistant|
 _RENDERED = re.compile(rf"\s*(?:<s>|<bos>|<BOS_TOKEN>|\[gMASK\]<sop>)?\s*({_CONTROL_TOKEN}).*?(?:{_HEADER})", re.DOTALL)
 LAST_MESSAGE, END_OF_TEXT = "the last message", 'the end of "text"'
 _TEXT_ENDS = re.compile(r"(?:\s|</s>|<\|[^|<>]*\|>|<end_of_turn>|<eos>)*$")
+_LONGEST_NAME = 5  # words of a column's name
 AnswerMarks = tuple[str, str, str]  # see `ChatTemplate.answer_marks`
 
 
@@ -71,10 +72,11 @@ class Reading:
     last_messages: Sequence[dict] = ()
 
 
-def read_form(record: dict, marks: AnswerMarks | None = None) -> Reading:
+def read_form(record: dict, marks: AnswerMarks | None = None, first_choice: int | None = None) -> Reading:
     """Read a record of a published data set, or one that was written for this library.
 
     A whole chat under `text` is split before its last answer, at `marks` or at those of a well-known template.
+    `first_choice` is the number of the first option; see `right_option`.
 
     Raises:
         ValueError: with the setting that is needed.
@@ -93,7 +95,7 @@ def read_form(record: dict, marks: AnswerMarks | None = None) -> Reading:
         raise ValueError(lack_of_prompt(record))
     if question == "prompt" and isinstance(known.get("completion"), str):  # TRL's, of texts that are continued
         return Reading(known["prompt"], ("prompt",), *_first(known, (*_ANSWERS, "completion")), known["completion"])
-    return _of_question(known, question)
+    return _of_question(known, question, first_choice)
 
 
 def opening_token(text: str) -> str | None:
@@ -158,13 +160,33 @@ def lack_of_prompt(record: dict) -> str:
     if "text" in record:
         return f'"text" is a {type(record["text"]).__name__}; put the prompt there as a string'
     names = names_in(record)
+    if any(len(name.split()) > _LONGEST_NAME or name.replace(".", "", 1).isdecimal() for name in record):
+        return (
+            f"no prompt among the keys {names!r:.200}, which look like a row of data; add a header as the first line, "
+            "with names such as question and answer"
+        )
+    if holder := next((key for key, value in record.items() if _holds_questions(value)), None):
+        return (
+            f'the questions are in lists under "{holder}"; write one row for each question, with its context and answer'
+        )
     nested = (f"{key}.0" for key, x in record.items() if isinstance(x, list) and x and is_valid_chat(x[0]))
-    example = next(nested, None) or longest_text(record) or (names[0] if names else "question")
+    candidates = {key: x for key, x in record.items() if key.lower() not in KNOWN and not may_be_option(key)}
+    example = (
+        next(nested, None) or longest_text(candidates) or longest_text(record) or (names[0] if names else "question")
+    )
+    # A question is joined with its context, which a chat is not.
+    key = "question" if _column(record, _BEFORE) and isinstance(record.get(example), str) else "messages"
     return (
         f"no prompt among the keys {names}; name the column of the question or chat, as in "
-        f"--columns '{{messages: {example}}}', or use `text` in place of `messages` for raw text without a chat "
+        f"--columns '{{{key}: {example}}}', or use `text` in place of `{key}` for raw text without a chat "
         "template (in a config, the key is model.data.columns)"
     )
+
+
+def _holds_questions(value: object) -> bool:
+    """Return whether a value is a list of objects that have a question, at any depth, as SQuAD's `paragraphs` is."""
+    first = value[0] if isinstance(value, list) and value else None
+    return isinstance(first, dict) and ("question" in first or any(map(_holds_questions, first.values())))
 
 
 def _of_chat(known: dict, key: str) -> Reading:
@@ -200,19 +222,34 @@ def answer_text(message: dict) -> str:
     return message["content"] or (json.dumps(calls, ensure_ascii=False, default=str) if calls else "")
 
 
-def _of_question(known: dict, question: str) -> Reading:
-    has_input = question.lower() == "prompt" and isinstance(known.get("input"), str)
-    is_instruction = has_input or question.lower() in ("instruction", "definition")
-    topic = _column(known, _BEHIND if is_instruction else _BEFORE)
-    if topic is not None and not isinstance(known[topic], str):
+def with_its_options(reading: Reading, record: dict, first_choice: int | None) -> Reading:
+    """Return the reading of a question that is a text under `messages`, with the options that the row has for it."""
+    known = {key: value for key, value in record.items() if value is not None}
+    if reading.columns != ("messages",) or not isinstance(known["messages"], str) or is_chat_in_json(known["messages"]):
+        return reading
+    try:
+        options, columns = options_of(known)
+        right = right_option(known, options, columns, first_choice) if options else None
+    except ValueError:  # they are not options, and naming the question alone is the advice for that
+        return reading
+    chat = as_chat(with_options(known["messages"], options)) if options else reading.prompt
+    answer, column = right or (reading.answer, reading.answer_column)
+    return replace(reading, prompt=chat, columns=("messages", *columns), answer=answer, answer_column=column)
+
+
+def _of_question(known: dict, question: str, first_choice: int | None) -> Reading:
+    others = {key: value for key, value in known.items() if key != question}
+    topic, given = _column(others, _BEFORE), _column(others, _BEHIND)
+    is_input = question.lower() in ("instruction", "definition") and str(topic).lower() == "context"
+    for column in (each for each in (topic, given) if each and not isinstance(known[each], str)):
         raise ValueError(
-            f'the "{topic}" to the "{question}" is a {type(known[topic]).__name__}; name the question alone with '
+            f'the "{column}" to the "{question}" is a {type(known[column]).__name__}; name the question alone with '
             f"--columns '{{messages: {question}}}', or join texts: '{{messages: \"{{...}} {{{question}}}\"}}'"
         )
-    columns = [question] if topic is None else [question, topic] if is_instruction else [topic, question]
-    text = "\n\n".join(known[column] for column in columns if known[column].strip())
+    columns = [each for each in ([question, given, topic] if is_input else [topic, question, given]) if each]
+    text = "\n\n".join(dict.fromkeys(known[column] for column in columns if known[column].strip()))
     options, option_columns = options_of(known)
-    right = right_option(known, options, option_columns) if options else None
+    right = right_option(known, options, option_columns, first_choice) if options else None
     answer, column = right or _first(known, _ANSWERS + RESPONSES + _SOLUTIONS)
     chat = as_chat(with_options(text, options) if options else text)
     if isinstance(known.get("history"), list) and known["history"]:

@@ -3,10 +3,12 @@
 All raise ValueError with the problem and its fix, without the place.
 """
 
+import contextlib
 import dataclasses
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
@@ -15,7 +17,7 @@ from nemo_aligner.chat.response_format import with_instruction
 from nemo_aligner.chat.shared_prompt import SharedPrompt
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.nlp.chats import is_chat, without_nulls
-from nemo_aligner.data.nlp.choices import may_be_option
+from nemo_aligner.data.nlp.choices import first_number, has_numbered_answer, may_be_option
 from nemo_aligner.data.nlp.columns import MISSING, VARIABLE_PREFIX, mapping_advice, parsed, value_of
 from nemo_aligner.data.nlp.every_turn import TurnFile
 from nemo_aligner.data.nlp.openai_rows import PREFERRED, has_item, remembering, with_preferred_completion
@@ -30,6 +32,7 @@ from nemo_aligner.data.nlp.prompt_forms import (
     has_prompt,
     is_prompt,
     read_form,
+    with_its_options,
     without_second_template,
 )
 from nemo_aligner.data.nlp.template_columns import mapped_variables
@@ -42,6 +45,7 @@ from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import note_once, warn_once
 
 LONGEST = 10_000_000  # characters of a prompt
+_NUM_PROBED = 100  # rows in which answers that are numbers of options are looked for
 _SYSTEM = ("system", "system_prompt")
 _OF_TEMPLATE = ("tools", "chat_template_kwargs")  # columns that chat templates ask for
 PROMPT_KEYS = ("text", "messages", *_OF_TEMPLATE)  # what determines the prompt
@@ -66,6 +70,7 @@ class RecordForm:
         labelled_column: the ClassLabel column of the references, if its rows without a label are left out.
         answer_marks: of the model's chat template, at which a whole chat in raw text is split; see `read_form`.
         added_prompt: the example turns and the wording that all chats get, from `SharedPrompt.saved`; "" without any.
+        first_choice: the number of the first option, if answers are numbers; None until `for_file` has found it.
     """
 
     columns: tuple[tuple[str, str], ...] = ()
@@ -87,6 +92,7 @@ class RecordForm:
     every_turn: bool = field(default=False, repr=False)
     answer_marks: AnswerMarks | None = field(default=None, repr=False)
     added_prompt: str = field(default="", repr=False)
+    first_choice: int | None = field(default=None, repr=False)
 
     def identity(self) -> dict[str, object]:
         """Return what saved responses depend on, by the fields' names.
@@ -96,7 +102,11 @@ class RecordForm:
         """
         in_repr = {each.name: getattr(self, each.name) for each in dataclasses.fields(self) if each.repr}
         added = "chat_template_kwargs", "response_format", "labelled_column", "every_turn", "answer_marks"
-        return in_repr | {name: getattr(self, name) or None for name in (*added, "added_prompt")}
+        return (
+            in_repr
+            | {name: getattr(self, name) or None for name in (*added, "added_prompt")}
+            | {"first_choice": self.first_choice}
+        )
 
     def with_settings(self, settings: Mapping[str, Any]) -> "RecordForm":
         """Return a copy with these settings of `model.data` in place of its own. Other keys are ignored."""
@@ -112,6 +122,13 @@ class RecordForm:
             return file
         # Forms that differ only in other fields share one count of the turns.
         return TurnFile(file, RecordForm(self.columns, allow_empty_prompts=self.allow_empty_prompts))
+
+    def for_file(self, file: RecordFile) -> "RecordForm":
+        """Return the form for the rows of `file`, with the number from which its answers count the options.
+
+        Raises ConfigError if its answers are such numbers, and neither they nor `first_choice` show that.
+        """
+        return self if self.first_choice is not None else replace(self, first_choice=_first_choice(file, self))
 
     @classmethod
     def of(cls, data: DictConfig) -> "RecordForm":
@@ -136,6 +153,7 @@ class RecordForm:
             labelled_column=unprotected(settings.labelled_column) or None,
             answer_marks=(marks[0], marks[1], marks[2]) if marks else None,
             added_prompt=settings.added_prompt or "",
+            first_choice=settings.first_choice,
         )
 
     def mapped(self, row: dict) -> dict:
@@ -181,6 +199,25 @@ class RecordForm:
 
 AS_IT_IS = RecordForm()
 _saved_prompt = functools.cache(SharedPrompt.from_saved)
+
+
+@functools.lru_cache(maxsize=16)  # a run opens each file several times
+def _first_choice(file: RecordFile, form: RecordForm) -> int | None:
+    def questions(rows: Iterable[dict]) -> Iterator[dict]:
+        for row in rows:
+            with contextlib.suppress(ValueError):  # reading the row reports it
+                if not (is_chat((fields := form.mapped(row)).get("messages")) or "text" in fields):
+                    yield {**fields, **fields["question"]} if isinstance(fields.get("question"), dict) else fields
+
+    names = [*file.columns, *(key for key, _ in form.columns)]
+    if not any(map(may_be_option, names)) or not any(map(has_numbered_answer, questions(islice(file, _NUM_PROBED)))):
+        return None
+    if (first := first_number(questions(file))) is None:
+        raise ConfigError(
+            f"{file.source}: the answers are numbers of options, but none shows whether the first option is 0 or 1; "
+            "give --first-choice 0 or --first-choice 1 (model.data.first_choice)"
+        )
+    return first
 
 
 def _column_pairs(columns: object) -> tuple[tuple[str, str], ...]:
@@ -287,7 +324,10 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         if form.allow_empty_prompts and not has_prompt(record):
             record = {**record, "messages": [{"role": "user", "content": ""}]}
         is_text = "text" in record and any(key == "text" for key, _ in form.columns)
-        reading = (as_it_is if is_text else read_form)(record, form.answer_marks)
+        marks, first = form.answer_marks, form.first_choice
+        reading = as_it_is(record, marks) if is_text else read_form(record, marks, first)
+        if "{" not in dict(form.columns).get("messages", ""):  # a template is the whole message
+            reading = with_its_options(reading, record, first)
         reading = without_second_template(reading, record, form.answer_marks)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
     except RecursionError:

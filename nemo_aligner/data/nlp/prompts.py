@@ -41,8 +41,8 @@ class PromptFile:
     """
 
     def __init__(self, path: str, form: RecordForm = AS_IT_IS):
-        self.path, self._form = path, form
-        self._records = form.open(path)
+        self.path, self._records = path, form.open(path)
+        self._form = form = form.for_file(self._records)
         self._rows_to_render = _check(self._records, form)
         first = islice(self._records, _NUM_COMPARED) if form.allow_empty_prompts else ()
         chats = [_prompt(record, self._records, row, form).get("messages") for row, record in enumerate(first)]
@@ -135,7 +135,7 @@ class PromptFile:
 
 def first_records(path: str, count: int, form: RecordForm) -> Iterator[tuple[str, dict]]:
     """Up to `count` records from the beginning of a prompt file, each with its place, for messages."""
-    records = form.open(path)
+    form = form.for_file(records := form.open(path))
     for row, record in enumerate(islice(records, count)):
         yield records.place(row), _prompt(record, records, row, form)
 

@@ -65,7 +65,7 @@ class RolloutFile:
     """
 
     def __init__(self, path: str, form: RecordForm):
-        self._records = _records(form.open(path), form)
+        self._records = _records(file := form.open(path), form.for_file(file))
 
     def __len__(self) -> int:
         return len(self._records)

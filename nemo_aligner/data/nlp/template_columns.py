@@ -1,4 +1,4 @@
-"""Passes a row's columns to the chat template as variables, and warns of such columns that are not passed."""
+"""Passes a row's columns to the chat template as variables, and refuses such columns that are not passed."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -40,11 +40,24 @@ def check_columns_are_passed(record: Mapping[str, Any], template: Any, text: str
         except ConfigError:
             is_read = True
         if is_read:
-            raise ConfigError(
-                f"the model's chat template has a variable {name}, but the column {name!r} does not reach it; to pass "
-                f"it, add this entry to --columns (model.data.columns): '{{{VARIABLE_PREFIX}{name}: {name}}}'; to keep "
-                f"it out of the prompt, add '{{notes: {name}}}'"
-            )
+            raise _not_passed(name, "the model's chat template has")
+
+
+def check_documents_are_sent(record: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a chat's record has `documents`, which a server's chat template would not get."""
+    documents = user_columns(record).get("documents")
+    if "messages" in record and _is_set(documents) and "documents" not in (record.get("chat_template_kwargs") or {}):
+        text = "\n".join(str(message.get("content")) for message in record["messages"])
+        if not _is_within(_as_variable(documents), text):
+            raise _not_passed("documents", "the server's chat template may have")
+
+
+def _not_passed(name: str, subject: str) -> ConfigError:
+    return ConfigError(
+        f"{subject} a variable {name}, but the column {name!r} does not reach it; to pass it, add this entry to "
+        f"--columns (model.data.columns): '{{{VARIABLE_PREFIX}{name}: {name}}}'; to keep it out of the prompt, add "
+        f"'{{notes: {name}}}'"
+    )
 
 
 def _is_set(value: object) -> bool:

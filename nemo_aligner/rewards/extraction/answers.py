@@ -103,16 +103,7 @@ def stated_answers(said: str, is_answer: Callable[[str], object] = bool) -> list
     Args:
         is_answer: whether what follows "the answer is" can be one; "reasonable" cannot.
     """
-    return _stated(said, is_answer)[0]
 
-
-def has_hedged_statements(said: str, is_answer: Callable[[str], object]) -> bool:
-    """Whether a hedge stands within or between the answers that `stated_answers` returns."""
-    return HEDGE.search(_stated(said, is_answer)[1]) is not None
-
-
-def _stated(said: str, is_answer: Callable[[str], object]) -> tuple[list[str], str]:
-    """The stated answers, and the passage that has them."""
     said = with_plain_punctuation(said)
     marked = sorted([*_boxed(said), *_tagged(said)], key=lambda statement: statement.start)
     if not marked:
@@ -120,17 +111,15 @@ def _stated(said: str, is_answer: Callable[[str], object]) -> tuple[list[str], s
     if marked:
         final = _final(marked, said)
         parts = [plain(part.text) for each in final for part in [*_in_words(each.text)][-1:] or [each]]
-        hedges = _reservation(said[marked[-1].end :], is_answer)
-        return [*hedges, *parts], " ".join([said[final[0].start : final[-1].end], *hedges])
+        return [*_reservation(said[marked[-1].end :], is_answer), *parts]
     said = _fields_as_lines(said[-_END:])
     for words in (_IN_WORDS, _CHOICE_IN_WORDS):
         if found := [statement for statement in _in_words(said, words) if is_answer(statement.text)]:
             correction = said[found[-1].end : found[-1].end + _LONGEST_LINE]
             if CORRECTION.search(correction[:_LONGEST_CONDITION]) and is_answer(correction):
-                return [correction], correction
-            final, hedges = _final(found, said), _reservation(correction, is_answer)
-            return [*hedges, *(each.text for each in final)], " ".join([said[final[0].start : final[-1].end], *hedges])
-    return [], ""
+                return [correction]
+            return [*_reservation(correction, is_answer), *(each.text for each in _final(found, said))]
+    return []
 
 
 def solution_answers(solution: str) -> list[str]:

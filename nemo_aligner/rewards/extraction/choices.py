@@ -6,8 +6,9 @@ from collections.abc import Mapping
 
 import regex
 
+from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
 from nemo_aligner.rewards.extraction.prose import AND, HEDGE, OR, with_plain_punctuation
-from nemo_aligner.word_boundaries import DENIAL_AFTER, DENIAL_BEFORE, as_whole_words, is_unspaced
+from nemo_aligner.word_boundaries import DENIAL_AFTER, DENIAL_BEFORE, as_whole_words, in_normal_width, is_unspaced
 
 # "(b)", "b)", or a capital letter or a number on its own; not the article "A" or the pronoun "I".
 _LABEL = re.compile(
@@ -17,7 +18,8 @@ _LABEL = re.compile(
 )
 _ONLY_LABELS = re.compile(rf"(?:\W|\b\w\b|{AND})*")
 _MAX_WORDS = 16
-_OPTION = re.compile(r"^\W*([A-Za-z]|\d)[).:\]]*\s+(\S.*?)\s*$", re.MULTILINE)
+_OPTION = re.compile(r"^\W*([A-Za-z]|\d)(?:[).:\]]*\s+|[)\]])(\S.*?)\s*$", re.MULTILINE)
+_MARKED_LABEL = re.compile(r"(?<![A-Za-z\d])([A-Za-z]|\d\d?) ?[).:\]\u3001-]|^\W*([A-Z])\s", re.MULTILINE)
 _INLINE_LABEL = re.compile(r"\(([A-J])\)\}?|(?<!\S)([A-J])[).:](?= )")
 
 
@@ -34,8 +36,11 @@ class ChoiceMatcher:
         labels = options or (string.digits if reference.isdecimal() else string.ascii_uppercase)
         self._labels = dict(zip(string.ascii_uppercase, options, strict=False))
         self._labels |= {label.upper(): label for label in (*labels, reference)}
-        texts = {label: with_plain_punctuation(text) if is_unspaced(text) else text for label, text in options.items()}
-        self._texts = {re.sub(r"^(?:an?|the) ", "", _words(text)): label for label, text in texts.items()}
+        texts = {
+            label: (with_plain_punctuation if is_unspaced(text) else with_plain_numbers)(text)
+            for label, text in options.items()
+        }
+        self._texts = {re.sub(r"^(?:an?|the) ", "", as_words(text)): label for label, text in texts.items()}
         self._has_label = is_unspaced(said) and bool(self._by_label(with_plain_punctuation(said)))
 
     def has_candidate(self, text: str) -> bool:
@@ -43,6 +48,10 @@ class ChoiceMatcher:
             return True
         # In a calculation or a long sentence, the text of a choice is often a coincidence.
         return bool(self._by_text(text)) and len(self._without_own_text(text).split()) <= _MAX_WORDS
+
+    def has_label(self, text: str) -> bool:
+        """Return whether the text names a choice by its label."""
+        return bool(self._by_label(text))
 
     def lists_several(self, text: str) -> bool:
         text = self._without_own_text(text)
@@ -64,7 +73,7 @@ class ChoiceMatcher:
         return {self._labels[label] for label in map(str.upper, _LABEL.findall(text)) if label in self._labels}
 
     def _by_text(self, text: str) -> set[str]:
-        words, found = f" {_words(text)} ", set()
+        words, found = f" {as_words(text)} ", set()
         for option in sorted(filter(None, self._texts), key=len, reverse=True):
             pattern = f" {re.escape(option)} "
             if is_unspaced(option) and len(option) > 1 and not self._has_label:  # one character is in too many words
@@ -100,5 +109,12 @@ def inline_options(question: str) -> dict[str, str]:
     return dict(zip(string.ascii_uppercase, cut, strict=False))
 
 
-def _words(text: str) -> str:
+def shows_options(prompt: str, label: str) -> bool:
+    """Return whether a prompt marks two consecutive options, and the one with `label`, as in "A) ..." or "(1) ..."."""
+    marked = {found.upper() for groups in _MARKED_LABEL.findall(in_normal_width(prompt)) for found in groups}
+    return label.upper() in marked and any({*pair} <= marked for pair in ("AB", "12", "01"))
+
+
+def as_words(text: str) -> str:
+    """Return the words of a text in lower case, without punctuation."""
     return " ".join(re.findall(r"\w+", text.casefold()))

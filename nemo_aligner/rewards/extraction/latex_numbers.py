@@ -6,15 +6,20 @@ _SIUNITX = re.compile(r"\\(?:num|(SI|qty))\s?\{([^{}]*)\}(?(1)\s?\{([^{}]*)\})")
 _GROUP = r"(?:,?\\!|\\[,;: ]|\\thinspace\s?|\{\\,\}|\{,\}\\!)(?=\d{3}(?!\d))"  # before three digits
 _MARK = r"(?:\\(?:text|mathord|mathrm))?\{[.,]\}|\.(?=\d)"
 _NUMBER = re.compile(rf"(?<!\d)\d+(?:(?:{_GROUP}|{_MARK})\d+)+")
+_MIXED = re.compile(r"(?<![\w.,/^])(\d+) (\d{1,3})/(\d{1,3})(?![\w/]|\.\d)")  # 3 1/2
 _IS_LATEX = re.compile(r"[\\{]")
 
 
 def with_plain_numbers(text: str) -> str:
-    """The text with its numbers in LaTeX as digits with a decimal point.
+    """The text with its numbers in LaTeX as digits with a decimal point, and 3 1/2 as one formula.
 
     Of 1{,}234 nobody knows whether it has thousands or decimals, so it becomes 1,234.
     """
-    return _NUMBER.sub(_plain, _SIUNITX.sub(_with_unit, text))
+    return _MIXED.sub(_as_latex, _NUMBER.sub(_plain, _SIUNITX.sub(_with_unit, text)))
+
+
+def _as_latex(mixed: re.Match[str]) -> str:
+    return rf"{mixed[1]}\frac{{{mixed[2]}}}{{{mixed[3]}}}" if int(mixed[2]) < int(mixed[3]) else mixed[0]
 
 
 def _with_unit(number: re.Match) -> str:

@@ -20,7 +20,6 @@ _LIST_COMMA = re.compile(rf"(?<!{CJK})(?<!{CJK} )\u3001(?! ?{CJK})")  # beside J
 _WIDE_THOUSANDS = re.compile(r"(?<=[\uff10-\uff19])\uff0c(?=\d{3}(?!\d))")
 _AFTER_ONE_WORD = re.compile(r"\w+\u060c[^\u060c]*")  # a single Arabic comma, as in "Of course, Cairo"
 _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  # "~" joins words
-JOINER = "\u2002"  # an en space; it holds the words of a reference answer together within a response
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
 _STEP_NUMBER = re.compile(r"^[ \t#*]*(?:step \d+\b[.:]?|\d{1,2}[.)](?= .*\w)|[-\u2022] )", re.IGNORECASE | re.MULTILINE)
 _ABBREVIATION = r"(?<!\b[A-Z]\.)(?<!\.[a-z]\.)(?<!\b(?:Mr|Ms|Dr|St|Mt|Jr|vs)\.)(?<!\bMrs\.)"
@@ -46,7 +45,7 @@ _CLAUSE = (
 _NEGATION = re.compile(
     r"(?:(?:\S+ (?:is|are|was)(?: not|n't| wrong| incorrect| too)|n't)\b|\u2260|\\neq?\b"
     r"|\b(?:not|neither|nor|instead of|rather than|except|(?:all|\w+thing) but|unlike"
-    rf"|nicht|weder|pas|no es|no son)\b)(?!{JOINER}){_CLAUSE}",
+    rf"|nicht|weder|pas|no es|no son)\b){_CLAUSE}",
     re.IGNORECASE,
 )
 _REASON = re.compile(
@@ -79,7 +78,7 @@ _MAX_CHARACTERS = 10_000  # at the end of a response, in which the conclusion is
 
 
 class Matcher(Protocol):
-    """Recognizes one type of answer: a value, a choice or a phrase."""
+    """Recognizes one type of answer: a value or a choice."""
 
     def has_candidate(self, text: str) -> bool:
         """Return whether the text names an answer, correct or not."""
@@ -166,11 +165,6 @@ def is_tentative(sentence: str) -> bool:
     "or" does not count, since it is also common in explanations.
     """
     return any(hedge[0] != "or" for hedge in HEDGE.finditer(sentence))
-
-
-def without_reasons(text: str) -> str:
-    """Remove the clauses that give a reason, such as "because it is short"."""
-    return _REASON.sub("", text)
 
 
 def without_negations(text: str) -> str:

@@ -5,9 +5,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from nemo_aligner.chat.python_text import python_literal
-from nemo_aligner.data.nlp.choices import label_of, options_of
+from nemo_aligner.data.nlp.choices import label_of, options_of, without_labels
 from nemo_aligner.rewards.extraction.answers import question_of, solution_answers
-from nemo_aligner.rewards.extraction.choices import inline_options, listed_options
+from nemo_aligner.rewards.extraction.choices import inline_options, listed_options, shows_options
+from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
 from nemo_aligner.rewards.extraction.prose import with_plain_punctuation
 
 # Where SQuAD, TriviaQA and DROP have answers within an object.
@@ -15,6 +16,7 @@ _WITHIN = ("text", "value", "aliases", "normalized_aliases", "spans")
 # As pandas writes arrays into a table.
 _OF_NUMPY = re.compile(r"array\((\[.*?\])(?:, dtype=\w+)?\)|(?<=['\"])\s+(?=['\"])", re.DOTALL)
 _WORD = re.compile(r"(?<![\\A-Za-z])[A-Za-z]{2,}")  # but no command of LaTeX
+_PLACEHOLDERS = ("proof", "notfound", "not found", "n/a", "nan", "null", "todo", "tbd", "see solution")
 _MOST_WORDS = 12  # of an answer that is no solution
 
 
@@ -60,10 +62,12 @@ def right_solutions(answer) -> list[str]:
     """The same for mathematics, where each may be a whole solution: what that states as its answer.
 
     Raises:
-        ValueError: if there is none, or a text that does not say where its answer is.
+        ValueError: if there is none, a placeholder, or a text that does not say where its answer is.
     """
     found = []
     for text in right_answers(answer):
+        if text.strip(" .").casefold() in _PLACEHOLDERS:
+            raise ValueError(f"the prompt's answer is the placeholder {text!r}; remove the rows that have no result")
         stated = solution_answers(text)
         if not stated and len(_WORD.findall(re.sub(r"\$[^$]*\$|\\(?:begin|end)\{\w+\}", "", text))) > _MOST_WORDS:
             raise ValueError(
@@ -88,6 +92,7 @@ def right_choice(answer, record: Mapping, question: str) -> tuple[str, dict[str,
     if isinstance(answer, float) and answer.is_integer():
         answer = int(answer)
     right = answer.strip("() .\n\t") if isinstance(answer, str) else answer
+    right = str(right) if str(right) in options else right  # of options that are numbered
     if options and (label := label_of(right, options)):
         return label, options
     if isinstance(right, int) and not isinstance(right, bool) and 0 <= right < 26:
@@ -100,12 +105,13 @@ def right_choice(answer, record: Mapping, question: str) -> tuple[str, dict[str,
 def offered_options(record: Mapping, question: str) -> dict[str, str]:
     """The texts of a prompt's choices by label, also if the question lists them within a line; empty without any."""
     options = _options(record, question)
-    return options if len(options) > 1 else inline_options(question)
+    options = options if len(options) > 1 else inline_options(question)
+    return {label: with_plain_numbers(text) for label, text in options.items()}
 
 
 def _options(record: Mapping, question: str) -> dict[str, str]:
     try:
-        return options_of(record)[0] or listed_options(question)
+        return without_labels(options_of(record)[0]) or listed_options(question)
     except ValueError:  # a column of that name that has something else
         return listed_options(question)
 
@@ -126,16 +132,27 @@ def _typed(value):
     return value
 
 
-def check_answer(record: Mapping) -> None:
-    """Raise a ValueError if `right_answers` finds none in a prompt's record."""
-    right_answers(record.get("answer"))
-
-
 def check_solution(record: Mapping) -> None:
     """The same for `right_solutions`."""
     right_solutions(record.get("answer"))
 
 
 def check_choice(record: Mapping) -> None:
-    """The same for `right_choice`."""
-    right_choice(record.get("answer"), record, question_of(record))
+    """The same for `right_choice`, and if the prompt does not show the options, or not the right one among them."""
+    label, _ = right_choice(answer := record.get("answer"), record, question_of(record))
+    chat = record.get("messages", record.get("text"))
+    if chat is None:  # a reward server's client may send no record of the prompt
+        return
+    prompt = chat if isinstance(chat, str) else "\n".join(message["content"] for message in chat)
+    of_columns = _options(record, "")
+    if label in of_columns and all(text.strip() in prompt for text in of_columns.values()):
+        return
+    if shows_options(prompt, label):
+        return
+    if shows_options(prompt, "A") or shows_options(prompt, "1"):
+        raise ValueError(f"the answer {answer!r:.60} is not among the prompt's options; write the option's letter")
+    raise ValueError(
+        "the prompt shows no options, so multiple_choice would reward guessing; name the columns of the question and "
+        "its options, as in --columns '{question: COLUMN, choices: COLUMN}' or '{question: COLUMN, option_a: COLUMN, "
+        "option_b: COLUMN}', or for labels without options, use --reward label"
+    )

@@ -5,12 +5,12 @@ import contextlib
 import copy
 import functools
 import inspect
+import re
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any
 
 from nemo_aligner.caller import current_caller
 from nemo_aligner.rewards import trl
-from nemo_aligner.rewards.environments.attribute_use import attributes_used
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
 from nemo_aligner.rewards.find_function import (
     GRADERS,
@@ -20,8 +20,6 @@ from nemo_aligner.rewards.find_function import (
     is_grader_class,
     revision_of,
 )
-from nemo_aligner.rewards.functions.doubled_tag import DOUBLES_TAG, watch_for_doubled_tag
-from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.parameters import (
     PROMPT_KEYS,
     REASONING,
@@ -29,16 +27,21 @@ from nemo_aligner.rewards.functions.parameters import (
     read_parameters,
     takes_sample_and_item,
 )
-from nemo_aligner.rewards.functions.reasoning_view import Sees, chosen_view, declared_view, mentions_tag
+from nemo_aligner.rewards.functions.reasoning_view import (
+    Sees,
+    View,
+    chosen_view,
+    declared_view,
+    lack_of_declaration,
+    mentions_tag,
+)
 from nemo_aligner.rewards.functions.signature import Signature
-from nemo_aligner.rewards.functions.single_tag import with_single_tag
 from nemo_aligner.rewards.texts import with_reasoning
 from nemo_aligner.rewards.traits import Traits
 
-_TEXT_IN_VIEW: dict[Sees, Callable[[str], str]] = {
+_TEXT_IN_VIEW: dict[View, Callable[[str], str]] = {
     "answer": lambda response: response,
-    "full": with_single_tag,
-    "full_with_tag": with_single_tag,
+    "full_with_tag": with_reasoning,
     "full_without_tag": functools.partial(with_reasoning, has_tag=False),
 }
 
@@ -65,19 +68,22 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
     limits = function.limits if is_grader_class(function) else ()
     decisive = {name: value for name, value in constants.items() if name not in limits}
     digest, find_mentions = _digest(source, function), functools.partial(mentions_tag, source, function, constants)
+    name = None if is_built_in else re.split("[:.]", source.target)[-1]
     if inspect.isclass(function):
         function, constants = _instance(source, function, constants), {}
     declared = declared_view(source, function)
-    sees, mentions = chosen_view(sees, declared), not declared and find_mentions()
+    view = chosen_view(sees, declared)
     if takes_sample_and_item(function) and (grader := _as_openai_grader(source, function, constants)):
         function, constants = grader, {}
     traits = function.traits if is_grader_class(type(function)) else Traits()
     if traits.is_openai_grader:
-        digest, sees = function.digest or digest, "answer"
+        digest, view = function.digest or digest, "answer"
     parameters = read_parameters(source, function, constants, by_name=completions == "messages")
-    reads_environments = (
-        parameters.uses_all or "environments" in parameters.keys
-    ) and function is not environment_reward
+    takes_environments = parameters.uses_all or "environments" in parameters.keys
+    reads_tags = traits.reads_tags and "responses" in parameters.rollout_columns.values()
+    mentions = reads_tags and not declared and find_mentions()
+    if view is None and mentions:
+        raise lack_of_declaration(source, name)
     signature = Signature(
         source=source,
         identity=f"{source.target} {decisive}",
@@ -86,11 +92,12 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         parameters=parameters,
         traits=traits,
         passes_messages=completions == "messages",
-        sees=sees,
+        view=view or "answer",
+        is_default_view=view is None,
         declared=declared,
         mentions_tag=mentions,
         is_environment_reward=function is environment_reward,
-        environment_attributes=attributes_used(function) if reads_environments else None,
+        reads_environments=takes_environments and function is not environment_reward,
     )
     return RewardFunction(function, constants, signature)
 
@@ -179,7 +186,7 @@ def _raise(error: Exception) -> Any:
     raise error
 
 
-class RewardFunction(LoadedFunction):
+class RewardFunction:
     """A user's reward function that is loaded and called in this process.
 
     Attributes:
@@ -204,33 +211,23 @@ class RewardFunction(LoadedFunction):
         `columns` must contain the rollout columns in `signature.columns`; others are optional. Outside a training run,
         the column `step` may be missing or contain None.
         """
-        return self._value_of(self.call, {**columns, "prompts": prompts, "responses": responses, "records": records})
+        return self.call({**columns, "prompts": prompts, "responses": responses, "records": records})
 
-    def call(self, columns: Mapping[str, Any], view: Sees, is_watched: bool = False) -> Any:
+    def call(self, columns: Mapping[str, Any]) -> Any:
         """Call the reward function on a batch, and return its values together with any metrics that it logged.
 
         A batch function is called once. A verl-style function is called once per response.
-
-        Args:
-            view: which text of each response is passed: the answer alone, or also the reasoning, with or without the
-                opening reasoning tag (`<think>`).
-            is_watched: also report whether the function puts a second opening tag before the batch's only response.
         """
         takes, num_rows, log = self.signature.parameters, len(columns["prompts"]), trl.CallLog()
         steps = columns.get("step") or [None] * num_rows
-        arguments = self._arguments(columns, list(map(_TEXT_IN_VIEW[view], columns["responses"])), steps)
+        arguments = self._arguments(columns, list(map(_TEXT_IN_VIEW[self.signature.view], columns["responses"])), steps)
         as_in_trl = takes.takes_all and not takes.takes_one
         logs = [name for name in TRL_LOGS if name in takes.logs or (as_in_trl and name not in arguments)]
         shared: dict[str, object] = {name: trl.Log(getattr(log, name), num_rows) for name in logs}
         is_training = bool(steps) and isinstance(steps[0], trl.Step)
         if ((as_in_trl and is_training) or "trainer_state" in takes.keys) and steps and None not in steps:
             shared["trainer_state"] = trl.TrainerState(steps)
-        with contextlib.ExitStack() as stack:
-            if is_watched:
-                report = functools.partial(log.log_metric, DOUBLES_TAG, 1)
-                stack.enter_context(watch_for_doubled_tag(columns["responses"][0], columns["prompts"][0], report))
-            values = self._values(arguments, shared, num_rows)
-        return log.beside(values)
+        return log.beside(self._values(arguments, shared, num_rows))
 
     def _values(self, arguments: dict[str, Any], shared: dict[str, object], num_rows: int) -> Any:
         """Call the reward function on the columns in `arguments`, whole or once per response, and return its values.
@@ -276,7 +273,7 @@ class RewardFunction(LoadedFunction):
                 arguments[name] = list(map(trl.as_messages, arguments[name], records))
         states = rollouts.get("environments")
         if states is not None and "environments" not in arguments and (takes.takes_all or "environments" in takes.keys):
-            as_objects = signature.environment_attributes is not None
+            as_objects = signature.reads_environments
             arguments["environments"] = [state and state.for_reward() for state in states] if as_objects else states
         return arguments
 

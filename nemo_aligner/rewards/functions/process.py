@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from omegaconf import OmegaConf
@@ -15,7 +14,6 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.literal_text import unprotected
 from nemo_aligner.log import warn_once
 from nemo_aligner.rewards.find_function import Source
-from nemo_aligner.rewards.functions.loaded import LoadedFunction
 from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.functions.worker import RewardService
@@ -42,12 +40,11 @@ class TimeLimits:
     total: float = 3600.0
 
 
-class FunctionProcess(LoadedFunction):
+class FunctionProcess:
     """Called like a `RewardFunction`, one call at a time.
 
     Args:
         signature: as another rank has found it. No process is started then until `load` or the first call.
-        is_penalty: the function has a negative weight.
 
     Attributes:
         is_one_of_several: other rewards score the prompts that lack what this one needs.
@@ -66,9 +63,8 @@ class FunctionProcess(LoadedFunction):
         completions: str = "text",
         sees: Sees = "auto",
         signature: Signature | None = None,
-        is_penalty: bool = False,
     ):
-        self.has_answered, self.is_penalty = False, is_penalty
+        self.has_answered = False
         self._worker: Any = None
         self._source, self.limits, self.is_one_of_several = source, limits, is_one_of_several
         self._first_limit_s = limits.first_call
@@ -89,18 +85,6 @@ class FunctionProcess(LoadedFunction):
     ) -> list | Failure:
         """One attempt, of at most `within_s` seconds: a value or `Failure` per response, or one `Failure` for all."""
         columns = {"records": (), **columns, "prompts": prompts, "responses": responses}
-        self.choose_tag(columns)
-        return self._value_of(partial(self._attempt, deadline=time.monotonic() + within_s), columns)
-
-    def choose_tag(self, columns: Mapping[str, Any]) -> None:
-        """Run `TagChoice.run_trial`, and then replace the process, so that a function with state does not notice it."""
-        if self.tag is not None and self.tag.run_trial(self._attempt, columns):
-            self._pool.stop(self._worker)
-
-    def _attempt(
-        self, columns: Mapping[str, Any], view: Sees, is_watched: bool = False, deadline: float = math.inf
-    ) -> list | Failure:
-        within_s = deadline - time.monotonic()
         try:
             self.load()
         except ConfigError as error:  # it started before, so this may pass, as when a judge is restarting
@@ -109,7 +93,7 @@ class FunctionProcess(LoadedFunction):
         limit_s = self.limits.call if self.has_answered else self._first_limit_s
         timeout_s = min(within_s, limit_s)
         with contextlib.nullcontext() if self.has_answered else self._naming_first_limit(timeout_s):
-            result = self._pool.call(self._worker, "score", columns, view, is_watched, timeout_s=timeout_s)
+            result = self._pool.call(self._worker, "score", columns, timeout_s=timeout_s)
         if self._worker.is_alive and not self.has_answered:  # now it is known how long a replacement needs to warm up
             needed_s = self.limits.call + 2 * (time.monotonic() - started)
             self.has_answered, self._first_limit_s = True, min(self._first_limit_s, needed_s)

@@ -17,12 +17,10 @@ from nemo_aligner.endpoints.refusals import verdict_on
 from nemo_aligner.errors import RewardError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.environments.state import EnvironmentState
-from nemo_aligner.rewards.functions.call import as_list
-from nemo_aligner.rewards.functions.loaded import LoadedFunction
+from nemo_aligner.rewards.functions.call import RewardFunction, as_list
 from nemo_aligner.rewards.functions.missed_answers import MissedAnswers
 from nemo_aligner.rewards.functions.parameters import OF_A_RUN, OF_TOOLS
 from nemo_aligner.rewards.functions.process import FunctionProcess
-from nemo_aligner.rewards.functions.several_labels import SeveralLabels
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.scores import Scores
 from nemo_aligner.rewards.texts import Answer
@@ -31,7 +29,6 @@ from nemo_aligner.workers.failure import Failure, failed
 
 FLOAT32_MAX = torch.finfo(torch.float32).max
 _missed_answers: WeakKeyDictionary[Callable, MissedAnswers] = WeakKeyDictionary()
-_several_labels: WeakKeyDictionary[Callable, SeveralLabels] = WeakKeyDictionary()
 
 
 def score(function: Callable, prompts: list[str], responses: list[str], *, lost: dict | None = None, **columns):
@@ -134,10 +131,9 @@ def _warn_of_verdicts(function: Callable, traits: Traits, rows: Sequence[tuple[s
         if warning := next(filter(None, warnings), None):
             warn_once(warning)
     if traits.expected_endings:
-        _missed_answers.setdefault(function, MissedAnswers()).count(traits.expected_endings, rows)
-    if traits.labels_in_prose:
-        accepted = (response for response, _, value in rows if value == 1)
-        _several_labels.setdefault(function, SeveralLabels()).count(traits.labels_in_prose, accepted)
+        _missed_answers.setdefault(function, MissedAnswers(traits.has_substring_option)).count(
+            traits.expected_endings, rows
+        )
 
 
 def _of_rows(columns: Mapping[str, Sequence | None], rows: Sequence[int]) -> dict[str, Any]:
@@ -179,7 +175,7 @@ def _read(values, num_rows: int, name_row: Callable[[int], str]) -> Scores:
 
 def signature_of(function: Callable) -> Any:
     """Return the `Signature` of a loaded reward function. Any other callable is returned as it is."""
-    return function.signature if isinstance(function, LoadedFunction) else function
+    return function.signature if isinstance(function, RewardFunction | FunctionProcess) else function
 
 
 def _detail(value) -> float | str | None:

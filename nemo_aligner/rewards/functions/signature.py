@@ -8,7 +8,7 @@ from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import Revision, Source
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
-from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED, Sees
+from nemo_aligner.rewards.functions.reasoning_view import View
 from nemo_aligner.rewards.traits import Traits
 
 
@@ -21,12 +21,12 @@ class Signature:
         code_digest: identifies the contents of its files, or the version of a built-in grader.
         revision: of a user's function.
         passes_messages: `completions` and the `prompts` of chats are plain lists of messages, as in TRL.
-        sees: the value of --reward-sees, or else the declared view.
+        view: the part of each response that it gets.
+        is_default_view: neither the setting nor the function has chosen `view`.
         declared: the view that the function's `reward_sees` declares, if it has that attribute.
-        mentions_tag: whether its source mentions a reasoning tag, which decides `view` if `sees` is automatic.
+        mentions_tag: it declares no view, and its source mentions a reasoning tag.
         is_environment_reward: it returns the result of the environments' own `get_reward`.
-        environment_attributes: the attributes and methods that it may use on the episodes' environments, which must
-            then stay alive until it has returned; None if it does not read them.
+        reads_environments: it takes the episodes' environments, which must then stay alive until it has returned.
         optional_keys: the prompts' keys that it takes but does not need, as `note_optional_keys` has found them.
         noted_keys: all keys that `note_optional_keys` has found.
     """
@@ -38,19 +38,19 @@ class Signature:
     parameters: Parameters
     traits: Traits
     passes_messages: bool
-    sees: Sees
-    declared: Sees | None = None
+    view: View
+    is_default_view: bool
+    declared: View | None = None
     mentions_tag: bool
     is_environment_reward: bool
-    environment_attributes: frozenset[str] | None
+    reads_environments: bool
     optional_keys: set[str] = field(default_factory=set)
     noted_keys: set[str] = field(default_factory=set)
 
     @property
     def description(self) -> str:
         """The text that identifies saved rewards: the reward function, its constants, its code and what it sees."""
-        implied = self._view("auto", REASONING in self.noted_keys)
-        suffix = "" if self.view == implied else f" sees={self.view}"
+        suffix = "" if self.view == "answer" and not self.mentions_tag else f" sees={self.view}"
         return f"{self.identity} {self.code_digest}{' messages' if self.passes_messages else ''}{suffix}"
 
     @property
@@ -70,34 +70,6 @@ class Signature:
         return frozenset([*takes.keys, *takes.keys_if_present, *unnamed, *nested, *self.traits.record_keys])
 
     @property
-    def view(self) -> Sees:
-        """The part of each response that the reward function gets, such as "answer" or "full" (with the reasoning).
-
-        It is known once `note_optional_keys` has seen the dataset's columns.
-        """
-        return self._view(self.sees, REASONING in self.noted_keys)
-
-    def view_for(self, records: Iterable[Mapping]) -> Sees:
-        """Return the part of each response that the reward function gets in a batch with these dataset rows.
-
-        It is a value such as "answer" (without the reasoning) or "full" (with it).
-        """
-        return self._view(self.sees, any(REASONING in record for record in records))
-
-    @property
-    def leaves_tag_open(self) -> bool:
-        """Whether the reward function may get an opening reasoning tag, and nobody has said whether it expects one."""
-        reads_tags = self.traits.reads_tags and "responses" in self.columns
-        return reads_tags and self._view(self.sees, has_reasoning_column=True) == "full"
-
-    def _view(self, sees: Sees, has_reasoning_column: bool) -> Sees:
-        if sees not in UNDECIDED:
-            return sees
-        is_apart = self.passes_messages and "completions" in self.parameters.rollout_columns
-        is_apart |= self.parameters.takes_reasoning and not has_reasoning_column
-        return "full" if self.mentions_tag and not is_apart else "answer"
-
-    @property
     def reasoning_arguments(self) -> list[str]:
         """The arguments other than `responses` through which the reward function gets a response's reasoning."""
         apart = [REASONING] if self.parameters.takes_reasoning and REASONING not in self.noted_keys else []
@@ -106,9 +78,10 @@ class Signature:
     @property
     def misses_reasoning(self) -> bool:
         """Whether a user's reward function gets only the answer, though the user did not ask to hide the reasoning."""
-        is_unasked = self.sees in UNDECIDED and self.view == "answer" and not self.reasoning_arguments
         is_users = not (self.traits.is_grader or self.passes_messages)
-        return is_unasked and is_users and "responses" in self.parameters.named
+        return (
+            self.is_default_view and is_users and "responses" in self.parameters.named and not self.reasoning_arguments
+        )
 
     def flat(self, record: dict) -> dict:
         """Return the columns of a dataset row that the reward function can take as arguments.

@@ -8,18 +8,16 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from nemo_aligner.chat.reasoning import Message
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.log import log, warn_once
 from nemo_aligner.rewards.environments.state import EnvironmentState
-from nemo_aligner.rewards.functions.opening_tag import MADE_UP
 from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN
 from nemo_aligner.rewards.functions.process import FunctionProcess
 from nemo_aligner.rewards.functions.signature import Signature, check_records
-from nemo_aligner.rewards.texts import response_text
 from nemo_aligner.rewards.trl import Step
 from nemo_aligner.workers.failure import Failure
 
+MADE_UP = "This is a made-up answer."
 _FIRST_STEP = Step(0)
 
 Records = Sequence[tuple[str, dict]]  # of prompts, each with its place
@@ -142,17 +140,6 @@ def try_function(
     score = answer["score"] if isinstance(answer, dict) and "score" in answer else answer
     if score is not None and not (isinstance(score, (int, float)) and math.isfinite(score)):
         raise ConfigError(f"{name}: the function returned {one_line(repr(answer), 80)}, which is not a number; {tried}")
-
-
-def try_opening_tag(function: FunctionProcess, records: Records, tokenize: Tokenize, begun: Begun | None) -> None:
-    """Decide before a run whether a function gets the opening reasoning tag, if its first prompt writes one."""
-    record = next((record for _, record in records if function.signature.applies_to(record)), None)
-    if record is None or function.tag is None or not function.tag.applies_to([record]):
-        return
-    if (columns := _made_up_batch(function.signature, record, tokenize, _FIRST_STEP, begun)) is not None:
-        message = Message.parse({"role": "assistant", "content": MADE_UP}, columns["prompts"][0], is_exact=True)
-        function.choose_tag({**columns, "responses": [response_text(message)]})
-        function.load()
 
 
 def _made_up_batch(

@@ -32,10 +32,10 @@ class RewardService(Service):
         """Return the warnings of `OpenAIGrader.try_on`."""
         return wait_for(self._function.function.try_on(records, schema))
 
-    def score(self, arguments: dict, view: Sees, is_watched: bool = False) -> list | Failure:
+    def score(self, arguments: dict) -> list | Failure:
         """The function's values as plain Python objects, or a `Failure` of the whole call."""
         try:
-            values = self._function.call(arguments, view, is_watched)
+            values = self._function.call(arguments)
         except (Exception, SystemExit) as error:
             send_traceback(error)
             reason = describe(error) + location(error) + _hint(self._function.signature, error)

@@ -1,7 +1,7 @@
 """The `label` grader, and what a label set means for the other graders."""
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from functools import cached_property
 from itertools import pairwise
 from typing import Annotated, Any
@@ -10,19 +10,14 @@ from pydantic import BeforeValidator, Field
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.data.nlp.columns import likely_column, names_in
-from nemo_aligner.labels import LabelSet, label_column, label_key, value_text, words_pattern
+from nemo_aligner.labels import LabelSet, label_column, label_key, only_item, value_text
 from nemo_aligner.rewards.extraction.answers import after_thinking, replies, stated_answers
-from nemo_aligner.rewards.extraction.prose import CORRECTION, JOINER, THEREFORE, is_tentative, sentences
+from nemo_aligner.rewards.extraction.prose import CORRECTION, THEREFORE, is_tentative, sentences
 from nemo_aligner.rewards.extraction.right_answers import right_answers
 from nemo_aligner.rewards.graders.grader import Grader
-from nemo_aligner.word_boundaries import as_whole_words
 
 _CONCLUDES = re.compile(rf"{THEREFORE.pattern}|{CORRECTION.pattern}|but (?:it|this|that)(?: is|'s)\b", re.IGNORECASE)
 _END_OF_FIELD = re.compile(r'\n|(?<=[:.!])\s+|",\s*"|"\s*\}')
-_END_OF_LIST = re.compile(r"[:?.!()\[\]\n]")
-_END_OF_CLAUSE = re.compile(r"[,;:.!?()]")
-_ALTERNATIVE = re.compile(r",? or |\s*[/|]\s*")
-_WORDS_OF_OPTION = 3
 
 
 @dataclass(frozen=True)
@@ -100,7 +95,7 @@ class Label(LabelAwareGrader):
         return None
 
     def _keys(self, answer: object) -> set[str]:
-        texts = self.references(answer)
+        texts = [text for each in self.references(answer) for text in (each, only_item(each))]
         return set(map(self.label_set.key, [*texts, *filter(None, map(self.label_set.label_for, texts))]))
 
 
@@ -134,81 +129,5 @@ def deciding_text(said: str, labels: LabelSet) -> str:
     return "\n".join([*alone, *(part for part in statements if _ends_with_label(part, labels))])
 
 
-def competes(rival: str, own: Collection[str], said: str, labels: LabelSet) -> bool:
-    """Return whether the response `said` offers the label `rival` as a second answer besides the labels in `own`.
-
-    A rival that is used as an ordinary word does not count: it must stand alone, or among the same words as a label in
-    `own`. So "ham" competes in "It is spam. It is ham." and in "It is spam, and also ham.", but "account" does not in
-    "The account was charged. This is a billing issue."
-    """
-    found = [each for sentence in sentences(said) for each in _contexts(sentence, labels)]
-    of_own = {context for label, context in found if label in own}
-    return any(label == rival and (context in of_own or not any(context)) for label, context in found)
-
-
-def _contexts(sentence: str, labels: LabelSet) -> Iterator[tuple[str, tuple[str, str]]]:
-    """Yield each label that a sentence mentions, with its context.
-
-    The context is a pair: the sentence's words other than labels, and the words that follow the label in its clause.
-    """
-    mentions = list(labels.mentions(sentence))
-    edges = [0, *(edge for _, span in mentions for edge in span), len(sentence)]
-    between = [sentence[start:end] for start, end in zip(edges[::2], edges[1::2], strict=True)]
-    others = _words(" ".join(between))
-    for (label, _), after in zip(mentions, between[1:], strict=True):
-        yield label, (others, _words(_END_OF_CLAUSE.split(after)[0]))
-
-
-def _words(text: str) -> str:
-    return " ".join(word for word in re.findall(r"\w+", text.lower().replace("_", " ")) if word not in ("a", "an"))
-
-
 def _ends_with_label(sentence: str, labels: LabelSet) -> bool:
     return any(not sentence[end:].strip(".!*\"'") for _, (_, end) in labels.mentions(sentence))
-
-
-def _occurrences(label: str) -> re.Pattern[str]:
-    """Return a pattern for a label's words, also where they are denied or part of a longer label."""
-    return re.compile(as_whole_words(words_pattern(label), label), re.IGNORECASE)
-
-
-def with_false_mentions_hidden(said: str, own: Collection[str], labels: LabelSet) -> str:
-    """Return the response `said` with "other" in place of each label in `own` that it does not mean as its answer.
-
-    Such a label is negated, as in "not spam", or is a part of a longer label.
-    """
-    for label in own:
-        spans = {span for named, span in labels.mentions(said) if named == label}
-        # Joined words keep a label such as "card not working" from being read as a negation.
-        space = JOINER if "not" in label.lower().split() else " "
-        for found in reversed([*_occurrences(label).finditer(said)]):
-            is_mention = found.span() in spans
-            said = (
-                said[: found.start()] + (found[0].replace(" ", space) if is_mention else "other") + said[found.end() :]
-            )
-    return said
-
-
-def longer_options(references: Sequence[str], question: str) -> list[str]:
-    """Return the options listed in a question that extend a reference answer, if the reference is an option too.
-
-    For the reference "positive" and the question "Is it negative, positive or very positive?", that is "very positive".
-    """
-    found = []
-    for reference in (each for each in references if each.count(" ") < _WORDS_OF_OPTION and each.isprintable()):
-        contains = _occurrences(reference).search
-        for part in filter(contains, _END_OF_LIST.split(question)) if contains(question) else ():
-            first, *others = options = [each.strip(" \"'`*") for each in _ALTERNATIVE.sub(",", part).split(",")]
-            is_list = _ALTERNATIVE.search(part) or (len(others) > 1 and len(first.split()) <= _WORDS_OF_OPTION)
-            if not is_list or any(len(each.split()) > _WORDS_OF_OPTION for each in others):
-                continue
-            # The first option follows the rest of the sentence, so its beginning is not known.
-            if label_key(reference) in map(label_key, options):
-                options[0] = " ".join(first.split()[-len(reference.split()) - 1 :])
-                options += first.split()[-1:]  # as "non-toxic"
-            elif label_key(first).endswith(f" {label_key(reference)}"):
-                del options[0]
-            else:
-                continue
-            found += [each for each in options if contains(each) and label_key(each) != label_key(reference)]
-    return found

@@ -4,7 +4,6 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
 from typing import Any
 
 from pydantic import Field
@@ -20,7 +19,7 @@ from nemo_aligner.rewards.extraction.wrappers import ANSWER_MARKER, unwrapped
 from nemo_aligner.rewards.graders.labels import LabelAwareGrader, deciding_text
 from nemo_aligner.rewards.graders.limited import judge_each
 from nemo_aligner.rewards.graders.maths import judge_math
-from nemo_aligner.rewards.graders.texts import ExactMatch, judge_choice
+from nemo_aligner.rewards.graders.texts import judge_choice
 
 _SHORT_WORDS = 3  # an unmarked response of at most this many words is its own answer
 _MAX_VALUES = 12  # values that are tried for one response, from its end
@@ -42,13 +41,12 @@ class MajorityVote(LabelAwareGrader):
 
     A response votes for the reference answer with which `MultipleChoice` or `MathAnswer` would accept it. Equal values,
     such as 0.5 and 1/2, vote together. Truncated responses do not vote. If two answers tie, or the winner has fewer
-    than two votes, all responses get 0. With a label set, a response that names a label votes for the one that
-    `ExactMatch` accepts.
+    than two votes, all responses get 0. With given labels, a response votes for the one label that it names.
 
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
 
-    version = 5
+    version = 6
 
     min_share: float = Field(0.0, ge=0, le=1, description="minimum share of a prompt's responses that must agree")
 
@@ -72,21 +70,12 @@ class MajorityVote(LabelAwareGrader):
                 rewards[rows[place]] = 1.0
         return rewards
 
-    @cached_property
-    def _exact_match(self) -> ExactMatch:
-        return ExactMatch.of({"normalize": True, "labels": self.labels}, "kwargs")
-
     def _vote(self, reply: Reply) -> str:
         """Return the answer that a reply gives, as its vote in a majority vote; "" if no answer can be extracted."""
         labels, reply = self.label_set, unwrapped(reply)
         if labels.has_words and reply.is_finished and (named := labels.named_in(deciding_text(reply.said, labels))):
-            return next((label for label in named if self._exact_match.judge(reply, label)), "")
-        answer = _answer_of(reply)
-        return "" if labels.bare_label(answer) and not self._accepts(reply, answer) else answer
-
-    def _accepts(self, reply: Reply, answer: str) -> bool:
-        is_label = self.label_set.has_words and self.label_set.bare_label(answer)
-        return bool(self._exact_match.judge(reply, answer)) if is_label else _gives(reply, answer)
+            return named[0] if len(named) == 1 else ""
+        return _answer_of(reply)
 
     def _winners(self, group: Sequence[tuple[Reply, str]]) -> list[int]:
         """Return the indices of the replies that give the majority answer; an empty list if no answer wins.
@@ -99,12 +88,6 @@ class MajorityVote(LabelAwareGrader):
             if answer:
                 same = answer if answer in votes else next((known for known in votes if _equal(answer, known)), answer)
                 votes.setdefault(same, []).append(index)
-        phrases = [answer for answer in votes if not re.search(r"[\d\\]", answer)]
-        for index, (reply, answer) in enumerate(group):  # a sentence has no answer of its own, but may assert a phrase
-            candidates = phrases if reply.is_finished and not answer else []
-            asserted = [each for each in candidates if self._accepts(reply, each)]
-            if len(asserted) == 1:
-                votes[asserted[0]].append(index)
         ranked: list[list[int]] = [*sorted(votes.values(), key=len, reverse=True), [], []]
         most, second = ranked[:2]
         return most if len(most) > len(second) and len(most) >= max(2, self.min_share * len(group)) else []
@@ -121,7 +104,8 @@ def _answer_of(reply: Reply) -> str:
     multiple-choice grader accepts the reply.
     """
     candidates = dict.fromkeys(filter(None, _candidates(reply))) if reply.is_finished else {}
-    return next((each for each in candidates if _gives(reply, each)), "")
+    forms = reply, reply._replace(said=_without_lead_in(reply.said))
+    return next((each for each in candidates if any(_gives(form, each) for form in forms)), "")
 
 
 def _candidates(reply: Reply) -> Iterator[str]:
@@ -138,8 +122,6 @@ def _candidates(reply: Reply) -> Iterator[str]:
         yield stated[-1]
     is_hedged = HEDGE.search(reply.said if len(set(stated)) > 1 else whole) is not None
     is_tagged_phrase = ANSWER_MARKER in reply.said and not any(formulas(whole))
-    if is_tagged_phrase and re.search(r"\b(?:is|are|was|were)\b", whole):
-        return  # a sentence votes for the phrase that it asserts
     if not is_hedged and (is_tagged_phrase or not has_words(whole) or _NUMBERED_NAME.fullmatch(whole)):
         yield from (whole.partition("=")[2].strip() if re.fullmatch(r"\w ?=[^=]+", whole) else "", whole)
     values = [

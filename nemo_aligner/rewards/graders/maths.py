@@ -2,7 +2,7 @@
 
 import contextlib
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from pydantic.dataclasses import dataclass
@@ -10,9 +10,9 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.rewards.extraction import cjk_numbers
 from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
 from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
+from nemo_aligner.rewards.extraction.exact import equals_reference
 from nemo_aligner.rewards.extraction.fences import code_blocks
 from nemo_aligner.rewards.extraction.literals import ends_in_word, is_literal, join_literals
-from nemo_aligner.rewards.extraction.phrases import PhraseMatcher
 from nemo_aligner.rewards.extraction.prose import HEDGE, THEREFORE, asserts, concludes, with_plain_punctuation
 from nemo_aligner.rewards.extraction.restatements import all_agree, stated_label
 from nemo_aligner.rewards.extraction.right_answers import check_solution, offered_options, right_solutions
@@ -46,7 +46,7 @@ class MathAnswer(Grader):
     repeated question.
     """
 
-    version = 5
+    version = 6
     check_record = staticmethod(check_solution)
 
     def __post_init__(self):
@@ -76,26 +76,21 @@ def judge_math(reply: Reply, answer, error) -> float:
 
 def _judge(reply: Reply, references: list[str], error: object) -> float:
     right, question = [_AND.sub(", ", each) for each in references], reply.question
-    if all(map(is_words, right)):
-        return float(_is_correct(reply, right, PhraseMatcher(right, _as_words, question)))
+    if all(map(is_words, right)):  # other words cannot be counted as rivals, so prose is not read
+        return float(equals_reference(reply, right, _as_words))
     right = right if len(right) == 1 or is_right(right[1], right[0], "") else [", ".join(right)]
     matcher = ValueMatcher(right, question, reply.said, _tolerance(error))
-    if _is_correct(reply, right, matcher, matcher.restates):
+    if _is_correct(reply, right, matcher):
         return 1.0
     if asserts(right[0], matcher, question):
         return 0.0
     # The reference answer is not read as one value, like "3 hours 20 minutes", so it is searched token by token.
     joined = join_literals(with_plain_punctuation(reply.said), right[0])
-    return float(_is_correct(reply._replace(said=joined), right, matcher, matcher.restates))
+    return float(_is_correct(reply._replace(said=joined), right, matcher))
 
 
-def _is_correct(
-    reply: Reply,
-    right: list[str],
-    matcher: PhraseMatcher | ValueMatcher,
-    restates: Callable[[str], bool] | None = None,
-) -> bool:
-    said, question = reply.said, reply.question
+def _is_correct(reply: Reply, right: list[str], matcher: ValueMatcher) -> bool:
+    said, question, restates = reply.said, reply.question, matcher.restates
 
     def states_right(answer: str) -> bool:
         if any(is_literal(answer, each) for each in right):
@@ -104,10 +99,7 @@ def _is_correct(
             return asserts(answer, matcher, question)
         if matcher.equals(answer):
             return True
-        is_derivation = "=" in answer and (
-            THEREFORE.search(answer) is not None
-            or (isinstance(matcher, ValueMatcher) and matcher.solves_equation(answer))
-        )
+        is_derivation = "=" in answer and (THEREFORE.search(answer) is not None or matcher.solves_equation(answer))
         return is_derivation and asserts(answer, matcher, question)
 
     def names_answer(text: str) -> bool:

@@ -67,7 +67,7 @@ def test_answers_as_they_are_published(published, texts):
     "answer, choices, label",
     [
         (1, None, "B"), (1.0, ["x", "y"], "B"), ("1", ["x", "y"], "B"), ("(b)", None, "B"), ("y", ["x", "y"], "B"),
-        ("2", {"text": ["x", "y"], "label": ["1", "2"]}, "2"), (1, {"text": ["x", "y"], "label": ["1", "2"]}, "2"),
+        ("2", {"text": ["x", "y"], "label": ["1", "2"]}, "2"), (1, {"text": ["x", "y"], "label": ["1", "2"]}, "1"),
     ],
 )  # fmt: skip
 def test_choices_as_they_are_published(answer, choices, label):

@@ -45,26 +45,9 @@ def test_choices_labelled_with_digits():
     assert rewards(MultipleChoice(), question, "2", "#### Result\nThe answer is 2.", "B", "2 or 3") == [1, 1, 0]
 
 
-def test_phrase_among_other_names():
-    response = "The capital of Peru is Lima, founded by Pizarro. Lima and Callao form one urban area."
-    assert rewards(ExactMatch(normalize=True), "What is the capital of Peru?", ["", "Lima"], response) == [1]
-
-
 @pytest.mark.parametrize(
     "response",
     ["Lima,Cusco,Puno", "Lima Cusco Puno.", "It is Cusco Lima Puno Ica.", "Lima is big. Cusco has ruins. Go to Puno."],
 )
 def test_lists_of_phrases(response):
     assert rewards(ExactMatch(normalize=True), "What is the capital of Peru?", "Lima", response) == [0]
-
-
-@pytest.mark.parametrize(
-    "reference, response",
-    [
-        ("Yahoo! Mail", "The service is Yahoo! Mail."),
-        ("Central Station (North)", "Central Station (North)"),
-        ("Fastmail", "I cannot browse. However, the service is run by Fastmail."),
-    ],
-)
-def test_punctuation_and_adverbs_do_not_hide_a_phrase(reference, response):
-    assert rewards(ExactMatch(normalize=True), "Which service is meant?", reference, response) == [1]

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("without_limits")
             [0, 0, 0, 1, 1],
         ),
         (["It is about 2^10 in all", "It is about 3^10 in all", "It is about 5^10 in all", "1", "1"], [0, 0, 0, 1, 1]),
-        (["The answer is Paris.", "Paris", "The capital of France is Paris.", "Rome", "Rome"], [1, 1, 1, 0, 0]),
+        (["The answer is Paris.", "Paris", "The capital of France is Paris.", "Rome"], [1, 1, 0, 0]),
         (["The answer is 5 km.", "The answer is 5 cm.", "The answer is 5 kg.", "4", "4"], [0, 0, 0, 1, 1]),
     ],
 )

@@ -9,7 +9,7 @@ from nemo_aligner.rewards.graders.texts import ExactMatch, MultipleChoice
 
 pytestmark = pytest.mark.usefixtures("without_limits")
 
-GRADERS = [(MathAnswer, "56"), (MathAnswer, "B"), (ExactMatch, "56"), (ExactMatch, "B"), (MultipleChoice, "B")]
+GRADERS = [(MathAnswer, "56"), (MathAnswer, "B"), (MultipleChoice, "B")]
 LISTED = "What is 7 * 8?\nA. 48\nB. 56\nC. 64"
 INLINE = r"What is 7 * 8? $\textbf{(A)}\ 48 \qquad \textbf{(B)}\ 56 \qquad \textbf{(C)}\ 64$"
 
@@ -113,22 +113,6 @@ def test_negation_and_bound_are_other_answers() -> None:
 def test_rounded_form() -> None:
     wrong = [r"\boxed{0.667}", r"\boxed{2/3} \boxed{0.66}"]
     assert_verdicts(MathAnswer, "What is the chance?", "2/3", [r"\boxed{\frac{2}{3}} \approx \boxed{0.667}"], wrong)
-
-
-@pytest.mark.parametrize(
-    "reference, right, wrong",
-    [
-        ("0.5", "The answer is 1/2. So the answer is 0.5.", "The answer is 1/3. So the answer is 0.5."),
-        ("3.10", r"\boxed{3.10} \boxed{3.10}", r"\boxed{3.1}, \boxed{3.10}"),
-        ("8", "The answer is eight. Final answer: 8", "The answer is six. Final answer: 8"),
-        ("yes", "The answer is Yes. Final answer: yes", "The answer is No. Final answer: yes"),
-        ("Lima", "The answer is Lima, so the answer is Lima.", "The answer is Cusco, so the answer is Lima."),
-        ("Lima", r"<answer>\boxed{Lima}</answer>", r"<answer>Cusco or \boxed{Lima}</answer>"),
-        ("C", r"\boxed{C} \boxed{c}", r"\boxed{C} \boxed{Java}"),
-    ],
-)
-def test_two_forms_of_a_text(reference: str, right: str, wrong: str) -> None:
-    assert_verdicts(ExactMatch, "Which is it?", reference, [right], [wrong])
 
 
 @pytest.mark.parametrize("options", [("$13.50", "$8.00", "$10.00"), ("13.5 m", "8 m", "10 m")])

@@ -2,7 +2,7 @@
 
 All verdicts are model-labelled. A model also wrote the responses, apart from those whose `kind` names the model that
 was sampled. The rows were chosen to be hard, and the graders were developed on them, so the rates only guard against
-regressions.
+regressions. `ExactMatch` has only wrong responses here, because it rejects right ones in a sentence by design.
 """
 
 import json
@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from nemo_aligner.rewards.functions.scorer import load_reward_function
+from nemo_aligner.rewards.find_function import Source
+from nemo_aligner.rewards.functions.call import load_function
 from tests.support.tiers import slow_except
 
 MODULES = {
@@ -19,7 +20,7 @@ MODULES = {
     "MultipleChoice": "texts", "PassesTests": "python_tests", "Pattern": "texts", "ValidJSON": "json_schema",
 }  # fmt: skip
 # The highest shares of wrong responses that are accepted, and of right ones that are rejected; 0 for other graders.
-BOUNDS = {"ExactMatch": (0.028, 0.036), "MathAnswer": (0.007, 0.057), "MultipleChoice": (0.003, 0.024)}
+BOUNDS = {"MathAnswer": (0.007, 0.057), "MultipleChoice": (0.003, 0.024)}
 ROWS = [json.loads(line) for line in Path(__file__).with_name("verdicts.jsonl").read_bytes().splitlines()]
 
 
@@ -36,7 +37,9 @@ def test_error_rates(grader):
     errors = {False: [], True: []}  # by the label
     for settings, rows in by_settings.items():
         target = f"nemo_aligner.rewards.graders.{MODULES[grader]}.{grader}"
-        function = load_reward_function(target, json.loads(settings))
+        function = load_function(
+            Source("reward", target), json.loads(settings), sees="full" if grader == "Pattern" else "auto"
+        )
         records, finished = [row["record"] for row in rows], [row.get("finished", True) for row in rows]
         responses = [row["response"] for row in rows]
         rewards = function([*map(prompt_of, records)], responses, records=records, finished=finished)

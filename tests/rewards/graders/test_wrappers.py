@@ -28,13 +28,15 @@ def rewards(grader, answer, *responses):
 )
 def test_the_verdict_stays(grader, right, wrong):
     for wrapper in WRAPPERS:
-        responses = (f"I have thought about it.\n{wrapper.replace('@', each)}" for each in (right, wrong))
+        is_marked = grader is not ExactMatch or not wrapper.startswith(("<b>", "<<", "`", "**", "<result>"))
+        before = "I have thought about it.\n" * is_marked
+        responses = (before + wrapper.replace("@", each) for each in (right, wrong))
         assert rewards(grader(), right, *responses) == [1, 0], wrapper
 
 
 def test_a_placeholder_in_a_tag_is_no_answer():
     responses = (
-        "<solution>your answer</solution>\nSo it is Bern.",
+        "<solution>your answer</solution>\nThe answer is Bern.",
         "The answer is Bern.\n<solution>See above</solution>",
     )
     assert rewards(ExactMatch(), "Bern", *responses) == [1, 1]
@@ -43,7 +45,7 @@ def test_a_placeholder_in_a_tag_is_no_answer():
 def test_a_tagged_word_votes_although_numbers_precede_it():
     responses = ["91 = 7 * 13.\n<final_answer>No</final_answer>", "The answer is no.", "The answer is yes."]
     assert MajorityVote()(prompts=["Is it prime?"] * 3, responses=responses) == [1, 1, 0]
-    responses = ["<final_answer>The capital is Bern.</final_answer>", "Bern", "Basel"]
+    responses = ["<final_answer>Bern</final_answer>", "Bern", "Basel"]
     assert MajorityVote()(prompts=["Which city?"] * 3, responses=responses) == [1, 1, 0]
 
 
@@ -68,21 +70,6 @@ def test_normalize_warns_of_operators(monkeypatch, answer, is_warned):
     assert len(warnings) == is_warned
 
 
-def test_a_numeric_label_has_two_spellings():
-    assert rewards(ExactMatch(labels=["0", "1"]), "1", "1.0", "0.0") == [1, 0]
-    assert rewards(ExactMatch(), "3", "3.0") == [0]
-
-
 def test_a_truncated_solution_is_no_answer():
     responses = ["<solution>She starts with 18", "<output>18</output>", "<final_answer>18</final_answer> Because"]
     assert MathAnswer()(["How many?"] * 3, responses, ["18"] * 3, finished=[False] * 3) == [0, 0, 1]
-
-
-@pytest.mark.parametrize(
-    ("answer", "options", "num_notes"),
-    [("東京", {}, 1), ("Москва", {}, 1), ("東京", {"strict": True}, 0), (["Tokyo", "東京"], {}, 0), ("π", {}, 0)],
-)
-def test_references_in_another_script_get_a_note(monkeypatch, answer, options, num_notes):
-    monkeypatch.setattr("nemo_aligner.rewards.graders.texts.note_once", (notes := []).append)
-    ExactMatch(**options).traits.check_record({"answer": answer})
-    assert ["strict" in note and "<answer>" in note for note in notes] == [True] * num_notes

@@ -1,0 +1,50 @@
+"""A stated choice outranks what an explanation mentions or computes, and a prompt must show its options."""
+
+import pytest
+
+from nemo_aligner.rewards.graders.maths import MathAnswer
+from nemo_aligner.rewards.graders.texts import MultipleChoice
+
+GASES = "Which gas is most common in air?\nA. Oxygen\nB. Nitrogen\nC. Argon"
+NUMBERS = "What is 5 * 6?\n(A)11\n(B)30\n(C)56"
+
+
+def accepted(question, response):
+    scores = MultipleChoice()([response] * 3, list("ABC"), [question] * 3)
+    return "".join(label for label, score in zip("ABC", scores, strict=True) if score)
+
+
+@pytest.mark.parametrize(
+    ("question", "response", "label"),
+    [
+        (GASES, "B. Nitrogen\n\nIt makes up 78 % of air. The second is oxygen.", "B"),
+        (GASES, "**B**\nMost of the rest is oxygen.", "B"),
+        (NUMBERS, "Choice B is correct. Choice A is incorrect, because it adds: 5 + 6 = 11.", "B"),
+        (GASES, "A. Oxygen\nWait, that is wrong. The answer is B.", "B"),
+        (GASES, "A. Oxygen\nB. Nitrogen\nC. Argon", ""),
+        (GASES, "Option A is correct. Option B is correct.", ""),
+        (NUMBERS, "The answer is 30.", "B"),
+    ],
+)
+def test_at_most_one_choice_is_accepted(question, response, label):
+    assert accepted(question, response) == label
+
+
+def test_an_option_with_its_own_label_is_found_by_its_text():
+    record = {"choices": ["(A)11", "(B)30"], "answer": "B"}
+    assert MultipleChoice()(["30", "11"], ["B"] * 2, [NUMBERS] * 2, [record] * 2) == [1, 0]
+
+
+def test_a_prompt_without_options_is_refused():
+    MultipleChoice().check_record({"text": GASES, "answer": "B"})
+    with pytest.raises(ValueError, match="shows no options"):
+        MultipleChoice().check_record({"text": "Which gas?", "choices": ["Oxygen", "Nitrogen"], "answer": "B"})
+
+
+def test_math_reads_a_mixed_number():
+    assert MathAnswer()(["How many?"] * 2, ["The answer is 3 1/2.", "The answer is 3 1/4."], ["3.5"] * 2) == [1, 0]
+
+
+def test_math_refuses_a_placeholder_as_the_reference():
+    with pytest.raises(ValueError, match="placeholder 'proof'"):
+        MathAnswer().check_record({"answer": "proof"})
