@@ -57,6 +57,7 @@ nav:
           - reference/troubleshooting.md
       - Data:
           - reference/prompts.md
+          - reference/limits.md
           - reference/sft.md
           - reference/labels.md
           - reference/datasets.md

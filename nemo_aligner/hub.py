@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, one_line
 
 LFS_POINTER = b"version https://git-lfs."
 
@@ -110,6 +110,11 @@ def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
         problem = f"is neither a local path nor a {kind} on {hub}; if it is private, {log_in}"
     except errors.IncompleteSnapshotError:
         problem = f"is only partly downloaded; run the command again when {hub} is reachable, without HF_HUB_OFFLINE"
+    except RuntimeError as error:  # hf_xet has no error types of its own
+        problem = (
+            f"could not be downloaded to {constants.HF_HUB_CACHE} ({one_line(str(error))}); if that disk is full, set "
+            "HF_HOME to another folder, and if a firewall is in the way, try HF_HUB_DISABLE_XET=1"
+        )
     except transfer_errors() as error:
         if isinstance(error, OSError) and error.errno is not None:
             problem = f"cannot be stored in {constants.HF_HUB_CACHE} ({error.strerror}); set HF_HOME to another folder"

@@ -6,9 +6,10 @@ Raise a file's number when an older release would misread it, and convert the ol
 import contextlib
 import json
 import os
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from nemo_aligner.errors import ConfigError
 
@@ -18,8 +19,8 @@ SETTINGS_FORMAT = 2  # of the settings in a checkpoint, a run's YAML file, and a
 
 
 @contextlib.contextmanager
-def replacing(path: Path, is_private: bool = False) -> Iterator[BinaryIO]:
-    """Yield a binary file whose content atomically replaces `path` on exit.
+def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
+    """Yield the path of an empty file, whose content atomically replaces `path` on exit.
 
     After a kill or an error, `path` has either all of the new content or its earlier content. With
     `is_private`, only the owner can read it.
@@ -28,19 +29,33 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[BinaryIO]:
     try:
         partial.unlink(missing_ok=True)
         partial.touch(PRIVATE if is_private else 0o666)
-        with open(partial, "wb") as file:
-            yield file
-            file.flush()
+        yield partial
+        with open(partial, "ab") as file:
             os.fsync(file.fileno())
         partial.replace(path)
     finally:
         partial.unlink(missing_ok=True)
 
 
+@contextlib.contextmanager
+def workspace(path: Path, purpose: str) -> Iterator[Path]:
+    """Yield an empty hidden folder beside `path`, and delete it on exit.
+
+    Its name follows from both arguments, so the next attempt deletes what a killed one has left.
+    """
+    folder = path.with_name(f".partial-{path.name:.100}-{purpose}")
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir(0o700)
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
 def write_atomically(path: Path, text: str, is_private: bool = False) -> None:
     """Write `text` to `path` as UTF-8, so that a kill or an error never leaves a partly written file."""
-    with replacing(path, is_private) as file:
-        file.write(text.encode())
+    with replacing(path, is_private) as partial:
+        partial.write_bytes(text.encode())
 
 
 def write_record(path: Path, content: Mapping[str, Any], number: int = 1, is_private: bool = False) -> None:

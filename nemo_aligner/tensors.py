@@ -125,5 +125,5 @@ def gc_frozen():
 def save_whole(content, path: Path) -> None:
     """`torch.save`, after which there is the whole file or, on a failure, what was there before."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path) as file:
+    with replacing(path) as partial, open(partial, "wb") as file:
         torch.save(content, file)

@@ -39,6 +39,7 @@ SILENCE_S, _LONGEST_SILENCE_S = 12.0, 600.0
 _REFRESH_S, _IDLE_S = 0.25, 1.0
 _STARTED = time.monotonic()
 _COMMAND = re.compile(r"(?:\s*|[^`]*: )[^\s`]*megatron-rs ")  # a line that is a command, or ends with one
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # apart from tabs and line feeds
 _WIDE = "\u2e80-\ud7af\uff00-\uff60"  # Chinese, Japanese and Korean, which may break at any character
 _REST_OF_FIGURE = r"(?: {1,2}[-+]?\d+\.\d\S*| ±| \d+$| tokens?\b\S*)*"
 _WORD = re.compile(rf" *(?:[^ ]*/[^ ]*|[{_WIDE}]|[^ {_WIDE}]+){_REST_OF_FIGURE}")
@@ -75,7 +76,13 @@ def show_error(message: object) -> None:
     write_lines("stderr", _fitted(f"{_ERROR}{message}", console) + "\n")
 
 
+def without_escapes(text: str) -> str:
+    """Return a text with its control characters spelled out, so that a user's text cannot command the terminal."""
+    return _CONTROL.sub(lambda found: repr(found[0])[1:-1], text)
+
+
 def _fitted(message: str, on: Console) -> str:
+    message = without_escapes(message)
     return "\n".join(wrapped(line, on.width) for line in message.split("\n")) if on.is_terminal else message
 
 

@@ -19,7 +19,7 @@ def test_a_file_of_a_later_version_is_refused(tmp_path):
 
 def test_an_error_leaves_the_earlier_content(tmp_path):
     (path := tmp_path / "state.json").write_text('{"a": 1}')
-    with pytest.raises(OSError, match="full"), replacing(path) as file:
-        file.write(b"{")
+    with pytest.raises(OSError, match="full"), replacing(path) as partial:
+        partial.write_bytes(b"{")
         raise OSError("full")
     assert read_record(path) == {"a": 1} and [*tmp_path.iterdir()] == [path]

@@ -73,6 +73,7 @@ class Recovery:
         def end_early(reason: str, has_saved_rollouts: bool = False) -> None:
             checkpoints = checkpoints_of(callback)
             checkpoints.advance(wait=True)
+            checkpoints.forgo_export()
             if position.step > self._saved_step or checkpoints.has_failed:
                 save(is_train_end=not checkpoints.keeps_last)
                 checkpoints = checkpoints_of(callback)  # if a script has bound the save function, this may be its first

@@ -23,7 +23,7 @@ from nemo_aligner.rollout import Prompt, Rollout
 from nemo_aligner.sampling.journal import Journal, Key
 from nemo_aligner.sampling.pt_rollouts import read_pt_rollouts
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
-from nemo_aligner.stored_files import PRIVATE
+from nemo_aligner.stored_files import replacing
 
 # What ends a run, on all ranks at the same point.
 ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested, OutOfMemoryOnAllRanks)
@@ -128,17 +128,11 @@ class UnscoredRollouts:
         copies_first = sorted(rollouts, key=lambda each: not (each.prompt.is_stand_in or each.prompt.is_padding))
         distinct = {(each.prompt.index, each.number): each for each in copies_first}.values()
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial = path.with_suffix(".partial")
-        partial.unlink(missing_ok=True)
-        partial.touch(PRIVATE)  # its settings have the reward's options
-        try:
-            with contextlib.closing(self._journal(partial)) as journal:
-                journal.add_settings(self.made_with)
-                journal.add_lines([token_line(each) for each in distinct])
-                journal.add_rewards([each for each in distinct if each.reward is not None])
-            partial.replace(path)
-        finally:
-            partial.unlink(missing_ok=True)
+        # It is private because its settings have the reward's options.
+        with replacing(path, is_private=True) as partial, contextlib.closing(self._journal(partial)) as journal:
+            journal.add_settings(self.made_with)
+            journal.add_lines([token_line(each) for each in distinct])
+            journal.add_rewards([each for each in distinct if each.reward is not None])
 
     def _load(self, split: str, step: int) -> dict[Key, SavedRollout] | None:
         if self.folder is None:

@@ -5,7 +5,6 @@ A function is named by its name, because its pickle changes with each kernel; th
 """
 
 import contextlib
-import functools
 import hashlib
 import inspect
 import io
@@ -20,21 +19,12 @@ from typing import Any
 from nemo_aligner import migration
 from nemo_aligner.api.keywords import CODE, DATA
 from nemo_aligner.api.modules import is_importable
-from nemo_aligner.configuration.yaml_flags import mapping
-from nemo_aligner.data.files.in_memory import ModelInputs, listed
-from nemo_aligner.data.nlp.model_inputs import (
-    as_columns,
-    inputs_of_prompt,
-    inputs_of_rollout,
-    inputs_of_sft_prompt,
-    response_to_score,
-)
-from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.files.in_memory import listed
 from nemo_aligner.environments.pickling import pickled_together
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import PICKLE
 from nemo_aligner.storage.run_lock import LOCK, lock_folder
-from nemo_aligner.stored_files import PRIVATE
+from nemo_aligner.stored_files import replacing
 
 
 class Inputs:
@@ -62,7 +52,7 @@ class Inputs:
         names = dict(values)
         for keyword, value in values.items():
             if keyword in DATA:
-                names[keyword] = self.data(keyword, value, values)
+                names[keyword] = self.data(keyword, value)
             elif keyword == "response_format" and isinstance(value, Mapping):
                 names[keyword] = self._write_data(keyword, ".json", json.dumps(value).encode())
             elif keyword == "chat_template" and isinstance(value, str) and ("{{" in value or "{%" in value):
@@ -76,8 +66,8 @@ class Inputs:
             names[keyword] = [next(found) for _ in values[keyword]] if is_list else next(found)
         return names
 
-    def data(self, keyword: str, data: Any, values: Mapping[str, Any] | None = None) -> Any:
-        """Return the path or paths of the data, which belongs to a call with the keywords' `values`.
+    def data(self, keyword: str, data: Any) -> Any:
+        """Return the path or paths of the data.
 
         Raises TypeError unless the data is a table or a list, and ConfigError if it is empty.
         """
@@ -93,8 +83,7 @@ class Inputs:
                 return self._write_data(keyword, ".parquet", _as_parquet(data))  # JSON would lose the labels' names
         if not hasattr(data, "__iter__") and not hasattr(data, "to_pylist"):
             raise TypeError(f"{keyword} cannot be a {type(data).__name__}; give a path, a list, a table or a dataset")
-        content = _as_json_lines(keyword, data, _model_inputs(keyword, values or {}))
-        return self._write_data(keyword, ".jsonl", content)
+        return self._write_data(keyword, ".jsonl", _as_json_lines(keyword, data))
 
     def _reward_name(self, reward: Any) -> Any:
         """Return the name by which the command finds a reward, and record its attribute `reward_sees`."""
@@ -142,15 +131,14 @@ class Inputs:
         self._written.append(path := self._folder / name)
         if (earlier := path.read_bytes() if path.is_file() else None) == content:
             return path
-        (partial := path.with_name(f".partial-{name}")).unlink(missing_ok=True)
-        partial.touch(PRIVATE if path.suffix == PICKLE else 0o666)  # a function may have captured an API key
-        partial.write_bytes(content)
-        if earlier is None:
-            self._created.append(path)
-        else:
-            self._replaced[path] = path.replace(path.with_name(f"earlier_{_digest(earlier)}_{name}"))
-            self._replaced[path].chmod(partial.stat().st_mode)
-        return partial.replace(path)
+        with replacing(path, is_private=path.suffix == PICKLE) as partial:  # a function may have captured an API key
+            partial.write_bytes(content)
+            if earlier is None:
+                self._created.append(path)
+            else:
+                self._replaced[path] = path.replace(path.with_name(f"earlier_{_digest(earlier)}_{name}"))
+                self._replaced[path].chmod(partial.stat().st_mode)
+        return path
 
     def keep(self) -> None:
         """Have `close` leave this call's files."""
@@ -176,25 +164,10 @@ def inputs_beside(path: Path, keyword: str) -> contextlib.AbstractContextManager
     return contextlib.closing(Inputs(path, keyword))
 
 
-def _model_inputs(keyword: str, values: Mapping[str, Any]) -> ModelInputs:
-    """Return the function that selects what a model reads or learns from a row of this keyword's data."""
-    # Only the command knows whether it adds an automatic warm-up, so an object as its target gets a warning.
-    of_prompts = inputs_of_sft_prompt if values.get("sft_epochs") else inputs_of_prompt
-    selectors = {"prompts": of_prompts, "rollouts": inputs_of_rollout, "responses": response_to_score}
-
-    @functools.cache
-    def form() -> RecordForm:  # most data has no objects; the command then reports any mistake in `columns`
-        columns = values.get("columns") or {}
-        entries = columns if isinstance(columns, Mapping) else mapping("columns", str(columns))
-        return RecordForm(tuple((str(key), str(name)) for key, name in entries.items()))
-
-    return lambda row: selectors.get(keyword, inputs_of_prompt)(row, form())
-
-
-def _as_json_lines(keyword: str, data: Iterable, model_inputs: ModelInputs) -> bytes:
-    if not (rows := listed(data, keyword, model_inputs)):
+def _as_json_lines(keyword: str, data: Iterable) -> bytes:
+    if not (rows := listed(data, keyword)):
         raise ConfigError(f"{keyword} has no rows")
-    return b"".join(json.dumps(as_columns(row)).encode() + b"\n" for row in rows)
+    return b"".join(json.dumps(row if isinstance(row, dict) else {"prompt": row}).encode() + b"\n" for row in rows)
 
 
 def _digest(content: bytes) -> str:

@@ -121,7 +121,7 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
     responses = with_home(responses)
     target = values.get("output", responses if isinstance(responses, str | os.PathLike) else None)
     with tempfile.TemporaryDirectory() as scratch, inputs_beside(Path(target or f"{scratch}/x"), "output") as inputs:
-        _run("score", [source := inputs.data("responses", responses, values)], values, inputs)
+        _run("score", [source := inputs.data("responses", responses)], values, inputs)
         rows = Rows(None, read_table(source)) if target is None else Rows(Path(target))
     if isinstance(responses, pd.DataFrame):  # pandas aligns an assigned column by its index
         rows.table.index = responses.index

@@ -64,7 +64,7 @@ class Keyword:
         if self.is_mapping and isinstance(value, Mapping):
             return _as_yaml(value, self.name)
         if self.name == "labels" and isinstance(value, list | tuple | Mapping):
-            given = plain(value, ("labels",))
+            given = plain(value, "labels")
             labels = [f"{x}={given[x]}" for x in given] if isinstance(given, dict) else list(map(str, given))
             if any("," in label for label in labels):
                 raise TypeError(f"labels={value!r:.60}: a label cannot have a comma; leave the labels to the data")

@@ -68,6 +68,9 @@ class Checkpoints:
     def finish(self) -> None:
         """Write the final archive of a run that has no step left, if an earlier start has not written it."""
 
+    def forgo_export(self) -> None:
+        """Keep no more room for the export, because the run ends early and will not write one."""
+
     def archive_would_keep(self, step: int) -> bool:
         """Return whether the run writes a final archive, and has none of this or a later step."""
         return False

@@ -5,6 +5,7 @@ At every start the logs of the previous one move to `run_0`, `run_1` and so on. 
 
 import contextlib
 import itertools
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,12 +14,19 @@ from tensorboard.backend.event_processing.event_file_loader import RawEventFileL
 from tensorboard.compat.proto.event_pb2 import Event
 from tensorboard.summary.writer.record_writer import RecordWriter
 
-from nemo_aligner.checkpoint.resuming import check_can_resume, newest_complete_checkpoint, read_counters
+from nemo_aligner.checkpoint.background_save import is_complete
+from nemo_aligner.checkpoint.resuming import (
+    check_can_resume,
+    has_only_the_model,
+    newest_complete_checkpoint,
+    read_counters,
+)
 from nemo_aligner.checkpoint.room import REPORT
 from nemo_aligner.compat.nemo.resume import WANDB_ID
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.flag_names import named
 from nemo_aligner.log import log
+from nemo_aligner.stored_files import replacing
 
 # Tags that every start logs.
 HYPERPARAMETERS = ("hp_metric", "_hparams_/")
@@ -76,9 +84,8 @@ def _move(files: list[Path], folder: Path) -> None:
 
 def _release_metrics(log_dir: Path, destination: Path) -> None:
     if (held := log_dir / HELD_METRICS).exists():
-        (held / "partial").unlink(missing_ok=True)
-        _move(list(held.iterdir()), destination)
-        held.rmdir()
+        _move([path for path in held.iterdir() if not path.name.lstrip(".").startswith("partial")], destination)
+        shutil.rmtree(held)
 
 
 def continue_logs(log_dir: Path, counters: dict[str, int]) -> None:
@@ -87,13 +94,12 @@ def continue_logs(log_dir: Path, counters: dict[str, int]) -> None:
     Args:
         counters: those of the checkpoint that the run resumes from.
     """
-    for path in sorted((log_dir / HELD_METRICS).glob("*.tfevents.*")):
-        with open(path.with_name("partial"), "wb") as file:
+    for path in sorted((log_dir / HELD_METRICS).glob("[!.]*.tfevents.*")):
+        with replacing(path) as partial, open(partial, "wb") as file:
             writer = RecordWriter(file)
             for event in RawEventFileLoader(str(path)).Load():
                 if _is_final(Event.FromString(event), counters):
                     writer.write(event)
-        path.with_name("partial").replace(path)
     _release_metrics(log_dir, log_dir)
 
 
@@ -125,6 +131,10 @@ def set_aside(log_dir: Path, checkpoints: Path, moved: Path) -> None:
     for path in (moved / "rollouts").glob("unscored_*_step0_*"):
         (log_dir / "rollouts").mkdir(exist_ok=True)
         path.rename(log_dir / "rollouts" / path.name)
+    complete = [path for path in checkpoints.glob("*=*") if is_complete(path)]
+    for path in filter(has_only_the_model, complete):  # the new run would take it for its own best model
+        (moved / "checkpoints").mkdir(parents=True, exist_ok=True)
+        path.rename(moved / "checkpoints" / path.name)
     for path in checkpoints.glob("*.nemo"):
         (moved / "checkpoints").mkdir(parents=True, exist_ok=True)
         try:

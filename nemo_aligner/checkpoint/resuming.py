@@ -130,22 +130,27 @@ def read_run_state(ckpt_path: str | Path) -> dict:
     return state if settings is None else {**state, "settings": migration.upgraded_settings(settings, Path(ckpt_path))}
 
 
+def has_only_the_model(ckpt_path: str | Path) -> bool:
+    """Return whether a checkpoint lacks the optimizer's state, as a best model may."""
+    common = Path(ckpt_path, "common.pt")
+    if not common.exists():  # one of the original may have none
+        return False
+    with damage_named(ckpt_path):
+        return OPTIMIZER not in read_common_state(common)
+
+
 def check_can_resume(ckpt_path: str | Path) -> None:
     """Refuse a checkpoint of a model alone.
 
     Raises:
         ConfigError: one line that says how to train that model further.
     """
-    common = Path(ckpt_path, "common.pt")
-    if common.exists():  # one of the original may have none
-        with damage_named(ckpt_path):
-            stored = read_common_state(common)
-        if OPTIMIZER not in stored:
-            raise ConfigError(
-                f"{ckpt_path} holds a model without the optimizer's state, so no run can resume from it; to train that "
-                "model further, give this path as the model of a run in another folder (--run, or "
-                f"{named('exp_manager.explicit_log_dir')})"
-            )
+    if has_only_the_model(ckpt_path):
+        raise ConfigError(
+            f"{ckpt_path} holds a model without the optimizer's state, so no run can resume from it; to train that "
+            "model further, give this path as the model of a run in another folder "
+            f"({named('exp_manager.explicit_log_dir')})"
+        )
 
 
 def newest_complete_checkpoint(folder: str | Path, settles: bool = True) -> Path | None:
@@ -167,6 +172,8 @@ def _newest_complete(folder: Path, settles: bool) -> Path | None:
     found.update({path: path for path in folder.glob("*-last") if is_complete(path)})
     if not found:
         found = {path: path for path in folder.glob("*=*") if is_complete(path) and _has_counters(path)}
+        if any(folder.glob("*.nemo")):  # as after a kill while the last checkpoint was replaced
+            found = {path: path for path in found if not has_only_the_model(path)}
     if not found:
         return None
     newest = max(found, key=lambda path: (_step(found[path]), found[path].stat().st_mtime))

@@ -8,7 +8,7 @@ import contextlib
 import errno
 import functools
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from weakref import proxy
@@ -162,6 +162,9 @@ class RunCheckpoints(Checkpoints):
             self._delete_spare_archive()
         has_best = wants_best and self._callback.best_model_path
         self._final_write().run(self._write_best_model if has_best else self._write_last_model, is_only_copy=False)
+
+    def forgo_export(self) -> None:
+        self.options = replace(self.options, export_bytes=0)
 
     def archive_would_keep(self, step: int) -> bool:
         writes_archive = bool(self._callback.save_nemo_on_train_end)

@@ -23,6 +23,7 @@ from nemo_aligner.checkpoint.weights import FILE, FOLDER
 from nemo_aligner.compat.megatron.checkpoint_writer import is_of_model
 from nemo_aligner.compat.nemo.resume import read_common_state
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.stored_files import workspace
 
 _ARTIFACT = "nemo:"  # begins a setting that names a file in the archive
 _TENSORS = "__0_0.distcp"
@@ -48,7 +49,7 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: i
     OmegaConf.update(config, OF_STEP, read_counters(checkpoint)["step"], force_add=True)
     OmegaConf.update(config, RUN_STEP, run_step, force_add=True)
     names = _take_artifacts(config, like)
-    with opened(like, only=names) as other, tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
+    with opened(like, only=names) as other, workspace(archive, "checkpoint") as folder:
         partial = Path(folder, archive.name)
         with tarfile.open(partial, "w") as target:
             _add(target, CONFIG_FILE, OmegaConf.to_yaml(config).encode())

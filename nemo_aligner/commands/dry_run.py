@@ -59,7 +59,7 @@ from nemo_aligner.run.training import check_user_code
 from nemo_aligner.run.untrained_parts import warn_of_untrained_parts
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.sampling.selection import Acceptance
-from nemo_aligner.terminal import show, waiting
+from nemo_aligner.terminal import show, waiting, without_escapes
 from nemo_aligner.words import counted
 
 _LONGEST_TEXT = 2000  # characters
@@ -90,7 +90,7 @@ def dry_run(
         print(as_yaml(draft))
     tools = user_code.tools(config.scoring)
     example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
-    write = partial(show, on=Console()) if is_terminal else lambda line: print(f"# {line}".rstrip())
+    write = partial(show, on=Console()) if is_terminal else lambda line: print(without_escapes(f"# {line}").rstrip())
     if is_terminal:
         lines = _summary(request, draft, config, example, answer)
     else:

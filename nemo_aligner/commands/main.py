@@ -450,6 +450,7 @@ def report(
     from nemo_aligner.report.run_files import read_rollouts
     from nemo_aligner.report.scores import changes_in_words
     from nemo_aligner.report.validation_loss import losses_in_words, read_losses
+    from nemo_aligner.terminal import without_escapes
 
     with exit_on_config_error():
         page = write_page(run)
@@ -467,7 +468,7 @@ def report(
         *verdict.collapse_of_run(heldout),
         f"report     {page}",
     ]:
-        typer.echo(line)
+        typer.echo(without_escapes(line))
 
 
 @command()

@@ -6,8 +6,10 @@ The workarounds apply only while one of their modules is being imported, so othe
 import builtins
 import contextlib
 import functools
+import os
 import runpy
 import sys
+import tempfile
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.abc import MetaPathFinder
@@ -145,10 +147,8 @@ def _import(
 
 
 def _attribute(module: ModuleType, name: str) -> Any:
-    if name == "TRANSFORMERS_CACHE":  # NeMo derives a path from it on import
-        from huggingface_hub.constants import HF_HUB_CACHE
-
-        return HF_HUB_CACHE
+    if name == "TRANSFORMERS_CACHE":  # on import, NeMo makes a folder beside it, and HF_HOME may be read-only
+        return os.path.join(tempfile.gettempdir(), "hub")
     problem = f"{module.__name__}.{name}, which the installed version has removed"
     return getattr(module, name, _Placeholder(name, (), {"problem": problem}))
 

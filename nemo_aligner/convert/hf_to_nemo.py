@@ -5,7 +5,6 @@
 
 import gc
 import math
-import tempfile
 from pathlib import Path
 
 import torch
@@ -44,6 +43,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_reward_model import MegatronGPTRew
 from nemo_aligner.models.nlp.gpt.reward_model_classes import RewardModelType
 from nemo_aligner.precision import Rounding, chosen_rounding
 from nemo_aligner.rounding import rounded
+from nemo_aligner.stored_files import workspace
 from nemo_aligner.terminal import counting
 from nemo_aligner.weight_scale import WEIGHT_RMS
 
@@ -97,7 +97,7 @@ def convert(
         _convert(source, *options, rounding, source.quantization, facts_of_source(source.path))
         return
     output_path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=output_path.parent) as merged:
+    with workspace(output_path, "merged") as merged:
         merge(Path(source_path), base.path, Path(merged), expert_lora_layout)
         gc.collect()  # the model of transformers has reference cycles
         parts = {"adapter": origin_of(Path(source_path))["name"], "base": origin_of(base.path)["name"]}
@@ -131,7 +131,7 @@ def _convert(
     _, added_prompt = split_preamble(tokenizer.chat_template)
     output_path.parent.mkdir(parents=True, exist_ok=True)
     # Next to the output, so that a complete archive is renamed into place and an interrupted one leaves nothing behind.
-    with tempfile.TemporaryDirectory(dir=output_path.parent) as folder:
+    with workspace(output_path, "model") as folder:
         cfg = model_config(source.config, pack_tokenizer(tokenizer, folder, unusable), precision, dist_ckpt_format)
         _pack_original_files(source, tokenizer_path, cfg.tokenizer.files, Path(folder, "original_files.zip"))
         cfg.hf_generation_config = source.generation_config

@@ -3,9 +3,10 @@
 import contextlib
 import errno
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from nemo_aligner.stored_files import workspace
 
 TAKEN = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR, errno.EISDIR)  # errors of linking and renaming
 CARD, SPARE_CARD = "README.md", "MODEL_CARD.md"  # a model card has the second name if the user has a README
@@ -17,8 +18,8 @@ _CONFIGS = ("config.json", "adapter_config.json")
 def appearing_at(path: Path) -> Iterator[Path]:
     """Yield an empty temporary folder, and move it to `path` if the context ends without an error."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=path.parent) as workspace:
-        (folder := Path(workspace, path.name)).mkdir()
+    with workspace(path, "export") as parent:
+        (folder := parent / path.name).mkdir()
         yield folder
         if not rename_folder(folder, path):
             move_files(folder, path, shutil.move)

@@ -7,7 +7,7 @@ import json
 import os
 import re
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -20,6 +20,8 @@ ChatPrompt = Sequence[Mapping] | str  # messages, or a text to continue
 
 CHECK_TIMEOUT_S = 10.0
 _ABORTED = ("abort", "error", "insufficient_system_resource")  # values of finish_reason after a server-side failure
+_FILTERED = ("content_filter", "safety", "refusal")  # begin a finish_reason
+LONGEST_REPLY = 64 * 2**20  # bytes
 _TITLE = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
 
@@ -92,6 +94,10 @@ class ChatClient:
             self._check_sender(error.response.text, error.status_code, error.response)
             error.args = (self._redacted(str(error)),)
             raise
+        except openai.APIConnectionError as error:  # the SDK wraps whatever is raised while it reads
+            if isinstance(error.__cause__, BadReply):
+                raise error.__cause__ from None
+            raise
         except (json.JSONDecodeError, UnicodeDecodeError):
             raise BadReply("the reply is incomplete") from None
         if isinstance(reply, str):
@@ -152,6 +158,8 @@ class ChatClient:
             raise BadReply(self._redacted(f"{error or 'empty reply'}"), code if is_status else 500)
         choice = choices[0].to_dict(warnings=False) if isinstance(choices[0], openai.BaseModel) else {}
         message = choice.get("message")
+        if reason := _refusal_in(choice):
+            raise BadReply(self._redacted(reason), 400)
         has_message = isinstance(message, dict) and isinstance(message.get("tool_calls") or [], list)
         if not (has_message or (not message and isinstance(choice.get("text"), str))):
             raise BadReply("the reply has no valid message")
@@ -195,8 +203,35 @@ class ChatClient:
 
     @functools.cached_property
     def _client(self) -> openai.AsyncOpenAI:
-        return openai.AsyncOpenAI(**self._connection, timeout=openai.Timeout(None, connect=CHECK_TIMEOUT_S / 2))
+        timeout = openai.Timeout(None, connect=CHECK_TIMEOUT_S / 2)
+        http_client = openai.DefaultAsyncHttpxClient(event_hooks={"response": [_limit_length]})
+        return openai.AsyncOpenAI(**self._connection, timeout=timeout, http_client=http_client)
 
     @property
     def _connection(self) -> dict:
         return {"base_url": self.url, "api_key": self._key or "none", "max_retries": 0}
+
+
+def _refusal_in(choice: Mapping[str, Any]) -> str | None:
+    """Return why a filter or the model has refused the prompt, if the choice has that in place of a response."""
+    message = choice["message"] if isinstance(choice.get("message"), dict) else {}
+    if message.get("content") or message.get("tool_calls") or choice.get("text"):
+        return None
+    if message.get("refusal"):
+        return f"the model refused: {message['refusal']}"
+    reason = str(choice.get("finish_reason"))
+    return f"the server's filter blocked it (finish_reason {reason})" if reason.lower().startswith(_FILTERED) else None
+
+
+async def _limit_length(response: Any) -> None:
+    """Make reading an HTTP response raise `BadReply` past `LONGEST_REPLY`; the HTTP client has no such limit."""
+    read = response.aiter_bytes
+
+    async def read_limited() -> AsyncIterator[bytes]:
+        length = 0
+        async for chunk in read():
+            if (length := length + len(chunk)) > LONGEST_REPLY:
+                raise BadReply(f"the reply is longer than {LONGEST_REPLY >> 20} MB, the limit for one reply", 400)
+            yield chunk
+
+    response.aiter_bytes = read_limited

@@ -40,6 +40,8 @@ def verdict_on(error: BaseException, is_returned: bool = False) -> Failure | Non
     if isinstance(error, RequestFailed):
         return error.failure
     status = _status(error)
+    if status == 402 and _pause_asked_for(error):  # OpenRouter's, while running requests have reserved the credit
+        status = 429
     if status in _OF_ALL_REQUESTS or getattr(error, "code", None) == "insufficient_quota":
         return None
     names = {kind.__name__ for kind in type(error).__mro__}

@@ -132,7 +132,7 @@ class ChatService:
         if isinstance(error, asyncio.TimeoutError) or any(_usage_of(error).values()):
             return attempts.num_failed >= _MAX_COSTLY_FAILURES
         # While other requests use up a rate limit, this one may only be unlucky.
-        may_compete = _status(error) == 429 and time.monotonic() - self.answered_at < RATE_WINDOW_S
+        may_compete = _status(error) in (402, 429) and time.monotonic() - self.answered_at < RATE_WINDOW_S
         return attempts.num_failed >= MAX_SERVER_ERRORS and not may_compete
 
     async def _send_control(self, prompt: ChatPrompt, fields: Mapping[str, Any]) -> Failure | None:

@@ -17,6 +17,7 @@ from typing import Any, get_type_hints
 
 import cloudpickle
 
+from nemo_aligner.rewards.find_function import PYTHON_MARK
 from nemo_aligner.rewards.reach import CACHED_FUNCTION
 
 
@@ -37,7 +38,7 @@ def pickled_together(given: Sequence[object], codes: list[CodeType] | None = Non
         codes += pickler.codes
     evaluates = any(name in code.co_names for code in pickler.codes for name in ("eval", "exec"))
     imports = tuple(_imports_of(pickler.main).items()) if evaluates else ()
-    return [pickle.dumps(_Member(file.getvalue(), imports, index)) for index in range(len(given))]
+    return [pickle.dumps(_Member(file.getvalue(), imports, index)) + PYTHON_MARK for index in range(len(given))]
 
 
 def load_member(content: bytes, imports: tuple[tuple[str, bytes], ...], index: int) -> Any:

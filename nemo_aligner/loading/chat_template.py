@@ -27,6 +27,7 @@ from nemo_aligner.loading.options import ModelOptions
 from nemo_aligner.loading.trained import beginning_of, model_of_run
 from nemo_aligner.log import log, note_once
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, load_tokenizer
+from nemo_aligner.stored_files import replacing
 
 Template = str | dict[str, str]  # several have names, such as "default" and "tool_use"
 _FLAG = "--chat-template"
@@ -145,14 +146,12 @@ def write_with_template(source: Path, target: Path, given: str) -> None:
         ConfigError: if the template cannot be read or rendered, or if the archive has no Hugging Face tokenizer.
     """
     replaced = _changed_members(source, starting_tokenizer(source, ModelOptions(chat_template=given)))
-    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".") as folder:
-        with tarfile.open(partial := Path(folder, target.name), "w") as copy:
-            for name, content in replaced.items():
-                member = tarfile.TarInfo(name)
-                member.size = len(content)
-                copy.addfile(member, io.BytesIO(content))
-            _copy_others(source, copy, replaced)
-        partial.replace(target)
+    with replacing(target) as partial, tarfile.open(partial, "w") as copy:
+        for name, content in replaced.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            copy.addfile(member, io.BytesIO(content))
+        _copy_others(source, copy, replaced)
 
 
 def _members(cfg: Any) -> dict[str, str]:

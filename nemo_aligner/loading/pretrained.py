@@ -24,7 +24,7 @@ from nemo_aligner.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.loading.origin import check_options, origin_in_words
 from nemo_aligner.log import log, note
 from nemo_aligner.storage.run_folder import kept_for
-from nemo_aligner.stored_files import read_record, write_record
+from nemo_aligner.stored_files import read_record, workspace, write_record
 from nemo_aligner.terminal import waiting
 
 _OPTIONS = ".options.json"  # beside a run's archive, if it was made with any
@@ -252,7 +252,7 @@ def _convert(source: Path, archive: Path, precision: str | None, options: ModelO
     from nemo_aligner.loading.chat_template import starting_tokenizer, warn_of_new_end, write_with_template
 
     changes = _changes(source, options, end_of_turn(starting_tokenizer(source, options)))
-    with tempfile.TemporaryDirectory(dir=archive.parent, prefix=".") as folder:
+    with workspace(archive, "template") as folder:
         plain = source if is_archive(source) else Path(folder, archive.name)
         if plain != source:
             _convert_weights(source, plain, precision, changes)

@@ -16,6 +16,7 @@ from nemo_aligner.log import log, note
 from nemo_aligner.models.nlp.gpt.lora_settings import holds_adapters
 from nemo_aligner.report.best_step import best_checkpoint
 from nemo_aligner.storage.run_folder import kept_for
+from nemo_aligner.stored_files import workspace
 from nemo_aligner.terminal import waiting
 from nemo_aligner.words import step_name
 
@@ -56,8 +57,8 @@ def convert_checkpoint(checkpoint: Path, archive: Path) -> None:
     """
     began_with, has_adapters = _unmerged(checkpoint, archive)
     if has_adapters:
-        with tempfile.TemporaryDirectory(dir=archive.parent) as folder:
-            merged = Path(folder) / "merged"
+        with workspace(archive, "adapters") as folder:
+            merged = folder / "merged"
             nemo_to_hf.export(began_with, merged, "32", archive, prompt_parts="none", keeps_published_dtype=True)
             for warning in convert_apart(merged, archive, "32"):
                 log.warning(warning)

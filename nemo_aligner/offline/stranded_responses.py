@@ -62,7 +62,7 @@ def _write(work: WorkFolder, settings: OfflineSettings) -> Path:
     work.check({PROMPT_FILE: work.fingerprints(prompts.files)})
     path = work.path / f"responses_{sum('response' in line for line in work.lines())}.jsonl"
     if not path.exists():  # `score` may have changed it since
-        with replacing(path) as file:
+        with replacing(path) as partial, open(partial, "wb") as file:
             for rollout in _rollouts(work, prompts, saved["chunk_size"]):
                 file.write(json.dumps(as_line(rollout)).encode() + b"\n")
     return path

@@ -92,7 +92,7 @@ def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterab
             raise ConfigError(f"--output {target}: that format is not written; end it in .jsonl or .parquet")
         check_name(target)
         return partial(_write_rows, writing)
-    open_file: Callable = gzip.open if magic.startswith(b"\x1f\x8b") else open
+    open_file: Callable = gzip.open if str(source).lower().endswith(".gz") else open
     try:
         with open_file(source, "rb") as file:
             head = file.read(1000).replace(b"\0", b"")  # UTF-16 has one beside each ASCII character

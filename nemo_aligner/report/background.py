@@ -9,7 +9,7 @@ from pathlib import Path
 from nemo_aligner.errors import one_line
 from nemo_aligner.log import log
 from nemo_aligner.new_process import python
-from nemo_aligner.report.run_files import PAGE, unfinished_page
+from nemo_aligner.report.run_files import PAGE
 
 
 class BackgroundPage:
@@ -49,7 +49,6 @@ class BackgroundPage:
                 writer, self._writer = self._writer, None
                 writer.kill()
                 writer.communicate()
-                unfinished_page(self._run, writer.pid).unlink(missing_ok=True)
             if _has_rollouts(self._run):
                 with warnings.catch_warnings():
                     warnings.simplefilter("ignore")  # of pandas and Plotly; the user cannot act on them

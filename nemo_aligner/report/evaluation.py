@@ -20,7 +20,7 @@ from nemo_aligner.report.run_files import rollout_table, texts_of, with_labels
 from nemo_aligner.report.scores import LEGEND, PASSES, comparison, count_in_words, first_and_last
 from nemo_aligner.report.verdict import collapses_of_models
 from nemo_aligner.stored_files import FORMAT_KEY, check_format
-from nemo_aligner.terminal import show
+from nemo_aligner.terminal import show, without_escapes
 from nemo_aligner.words import counted, shortened
 
 NOTES = "evaluation.yaml"
@@ -98,9 +98,11 @@ def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = N
         title, cells = f"{title}; the mean reward equals pass@1", cells.drop("pass@1")
     if len(models) > MODELS_SIDE_BY_SIDE and len(cells.to_string().partition("\n")[0]) > console.width:
         cells = cells.T
-    table = Table(Column(overflow="fold"), *(Column(Text(name), overflow="fold") for name in cells), box=None)
+    table = Table(
+        Column(overflow="fold"), *(Column(Text(without_escapes(name)), overflow="fold") for name in cells), box=None
+    )
     for row in cells.itertuples():
-        table.add_row(*map(Text, row))
+        table.add_row(*(Text(without_escapes(cell)) for cell in row))
     show(f"\n{title}", console)
     console.print(table)
     show(LEGEND, console)

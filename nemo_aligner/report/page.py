@@ -1,6 +1,5 @@
 """The page of a run: one file for any browser, which needs no network."""
 
-import os
 import sys
 from pathlib import Path
 
@@ -17,13 +16,14 @@ from nemo_aligner.report.earlier_scores import first_comparable_step
 from nemo_aligner.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
 from nemo_aligner.report.example import Example
 from nemo_aligner.report.finished_prompts import finished_in_words, worse_when_finished
-from nemo_aligner.report.run_files import GREEDY, PAGE, read_metrics, read_rollouts, read_warnings, unfinished_page
+from nemo_aligner.report.run_files import GREEDY, PAGE, read_metrics, read_rollouts, read_warnings
 from nemo_aligner.report.scores import GREEDY_LEGEND, changes
 from nemo_aligner.report.shown import shown_prompts, validations
 from nemo_aligner.report.snippet import usage_section
 from nemo_aligner.report.validation_loss import losses_in_words, read_losses
 from nemo_aligner.report.verdict import before_and_after, collapse_of_run, collapses_of_models, no_gain
 from nemo_aligner.rewards.names import short_name
+from nemo_aligner.stored_files import write_atomically
 from nemo_aligner.words import step_name
 
 
@@ -43,10 +43,8 @@ def write_page(folder: Path, into: Path | None = None, models: dict[str, pd.Data
     page = templates.get_template("page.html").render(
         name=folder.resolve().name, plotly=get_plotlyjs(), kinds=[*kinds], **contents
     )
-    into = into or folder
-    path, unfinished = into / PAGE, unfinished_page(into, os.getpid())
-    unfinished.write_text(page, encoding="utf-8")
-    return unfinished.replace(path)
+    write_atomically(path := (into or folder) / PAGE, page)
+    return path
 
 
 def main() -> None:

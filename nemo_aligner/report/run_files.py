@@ -35,11 +35,6 @@ TEXTS = (
 )
 
 
-def unfinished_page(folder: Path, pid: int) -> Path:
-    """The hidden file in which the process `pid` writes the page, before it renames it to `PAGE`."""
-    return folder / f".{pid}_{PAGE}"
-
-
 def problem_id(prompt: bytes, record: Mapping) -> int:
     """A number that repeats of a prompt share, unless an environment makes different tasks of them. Exact as a float.
 

@@ -397,8 +397,7 @@ def _completed_by_environment(request: TrainRequest) -> TrainRequest:
         path.parent.mkdir(parents=True, exist_ok=True)
         with WeakFileLock(f"{path}.lock"):  # other ranks do the same
             if not path.exists():
-                write_empty_prompts(f"{path}.partial", _NUM_EMPTY_PROMPTS)
-                Path(f"{path}.partial").rename(path)
+                write_empty_prompts(path, _NUM_EMPTY_PROMPTS)
     if path.read_bytes().count(b"\n") != _NUM_EMPTY_PROMPTS:
         raise ConfigError(f"{path} is not the run's file of empty prompts; give it as --prompts, or give another --run")
     return replace(request, data=replace(request.data, trained=[str(path)]))

@@ -23,6 +23,9 @@ from nemo_aligner.package_info import __package_name__
 from nemo_aligner.rewards.reach import Reach, is_users_file
 
 GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
+# Follows a pickle, whose bytecode would crash another version. Pickles of 0.14.0 and earlier have none.
+PYTHON_MARK = b"\nPython %d.%d" % sys.version_info[:2]
+_PYTHON_OF_PICKLE = re.compile(rb"\nPython \d+\.\d+\Z")
 PICKLE = ".pickle"  # ends the file of a function that `nemo_aligner.train` has written
 
 
@@ -56,6 +59,11 @@ class Source:
                 object.__setattr__(self, "content", Path(path).read_bytes())
             except OSError as error:
                 raise self.error(f"it cannot be read ({error.strerror})", "give the function from Python") from None
+        if found := _PYTHON_OF_PICKLE.search(self.content or b""):
+            if found[0] != PYTHON_MARK:
+                pickled, own = found[0].decode().strip(), PYTHON_MARK.decode().strip()
+                raise self.error(f"it was stored by {pickled}, and this is {own}", "give it from Python again")
+            object.__setattr__(self, "content", found.string[: found.start()])
 
     @property
     def folder(self) -> Path:

@@ -26,6 +26,7 @@ from typing_extensions import Self
 from nemo_aligner import migration
 from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.convert.export.options import DEFAULT_EXPORT, ExportOptions
+from nemo_aligner.disk import DISK_IS_FULL
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.launch.launcher import is_first_process
 from nemo_aligner.rewards.private_options import has_options
@@ -33,7 +34,7 @@ from nemo_aligner.settings import value_at
 from nemo_aligner.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.storage.claim import Claim
 from nemo_aligner.storage.run_lock import LOCK
-from nemo_aligner.stored_files import read_record, write_atomically, write_record
+from nemo_aligner.stored_files import read_record, workspace, write_atomically, write_record
 
 _STATE = ".megatron-rs"
 _SETTINGS, _INPUTS, _PENDING = "settings.yaml", "inputs.json", "pending.json"
@@ -116,6 +117,8 @@ class RunFolder(Claim):
             for name in (_INPUTS, _PENDING):  # refuses a later format while nothing has changed
                 read_record(self._state / name)
             self._check_names_are_free()
+            if is_first_process():
+                _check_can_rename(self.folder)
             if not _has_checkpoint(self.folder):
                 self.outputs.disown()
             if self.output is not None and is_first_process():
@@ -270,6 +273,21 @@ class RunFolder(Claim):
         """
         kept, prompts = kept_for(self.folder), generated_prompts(self.folder)
         return {*filter(Path.exists, (kept, prompts, Path(f"{prompts}.lock"))), *kept.rglob("*")}
+
+
+def _check_can_rename(run: Path) -> None:
+    """Raise ConfigError if folders within `run` cannot be renamed, which is how a checkpoint is put in place."""
+    try:
+        with workspace(run / "checkpoints", "trial") as folder:
+            (folder / "written").mkdir()
+            (folder / "written" / "file").touch()
+            (folder / "written").rename(folder / "renamed")
+    except OSError as error:
+        if error.errno not in DISK_IS_FULL:  # the plan of the disk explains that
+            raise ConfigError(
+                f"{run} is on a file system that cannot rename folders ({error.strerror}), as mounted buckets are; "
+                "give a --run on a local disk. --output may be in a bucket"
+            ) from None
 
 
 def _copy_of_settings(folder: Path) -> Path:

@@ -12,6 +12,7 @@ import re
 import sys
 import zipfile
 
+import openpyxl
 import pandas as pd
 import pyarrow as pa
 import pyarrow.ipc
@@ -91,7 +92,6 @@ FORMS = {
     "Arrow stream": in_arrow, "Arrow file": lambda lines: in_arrow(lines, pyarrow.ipc.new_file),
     "byte order mark": lambda lines: b"\xef\xbb\xbf" + lines,
     "UTF-16": lambda lines: lines.decode().encode("utf-16"),
-    "UTF-16 without a mark": lambda lines: lines.decode().encode("utf-16-be"),
     "UTF-32": lambda lines: lines.decode().encode("utf-32"),
     "old Mac": lambda lines: lines.replace(b"\n", b"\r"),
     "array": lambda lines: json.dumps(list(map(json.loads, lines.splitlines())), indent=1).encode(),
@@ -101,13 +101,16 @@ FORMS = {
 }  # fmt: skip
 
 
+SUFFIXES = {"gzip": ".gz", "bzip2": ".bz2", "xz": ".xz", "zstd": ".zst", "zip": ".zip"}
+
+
 @pytest.mark.parametrize("form", FORMS)
 def test_every_format_has_the_same_records(write, form):
-    path = write(FORMS[form](LINES))
+    path = write(FORMS[form](LINES), name := f"prompts.jsonl{SUFFIXES.get(form, '')}")
     file = pickle.loads(pickle.dumps(RecordFile(path)))
     assert list(file) == ROWS and file.columns == ("text", "answer")
     assert list(file.only(["answer", "other"])) == [{"answer": row["answer"]} for row in ROWS]
-    write(FORMS[form](LINES.replace(b"last", b"else")))
+    write(FORMS[form](LINES.replace(b"last", b"else")), name)
     os.utime(path, ns=(0, 0))  # at any clock resolution, the time differs
     with pytest.raises(ConfigError, match=f"^{path}: the prompt file has changed since this run opened it; start"):
         file[0]
@@ -249,8 +252,9 @@ def test_an_encoding_is_for_text_that_is_not_utf8(write):
     assert list(RecordFile(write(LINES.decode().encode("cp1252")), encoding="cp1252")) == ROWS
     assert list(RecordFile(write(LINES), encoding="cp1252")) == ROWS
     mixed = write(LINES + '\n{"text": "äöü"}\n'.encode() + b'{"text": "\xe4"}')
-    with pytest.raises(ConfigError, match="line 5: not UTF-8, though most of the file is; correct that line"):
-        RecordFile(mixed, encoding="cp1252")
+    with pytest.raises(ConfigError, match="line 5: not UTF-8"):
+        list(RecordFile(mixed, encoding="cp1252"))
+    assert list(RecordFile(write(LINES.decode().encode("utf-16-be")), encoding="utf-16-be")) == ROWS
     with pytest.raises(ConfigError, match=r"model\.data\.encoding=klingon is not known to Python"):
         RecordFile(write(b'{"text": "\xe4"}'), encoding="klingon")
 
@@ -276,14 +280,12 @@ BROKEN = [
         "value has 5000 digits; write",
     ),
     (b"text,answer\na,b\n", "line 1: plain text or a table (text,answer), not JSON; write"),
-    (gzip.compress(LINES, mtime=0)[:-9], "damaged (Compressed file ended before"),
-    (gzip.compress(b'{"text": "a"}\n[]\n', mtime=0), "line 2: a list, not an object"),
-    (in_zstd(LINES)[:-9], "damaged ("),
-    (in_zip(LINES, more=b""), "a zip archive of 2 files; unpack it"),
+    (gzip.compress(LINES, mtime=0), "a compressed file needs its suffix"),
+    (LINES.decode().encode("utf-16-le"), "needs --encoding utf-16-le"),
     (b"PAR1" + bytes(8), "damaged (Parquet magic bytes not found in footer"),
-    (b'[{"text": "a"},\n "b"]', "line 2: a str, not an object"),
+    (b'[{"text": "a"},\n "b"]', "record 2: a str, not an object"),
     (b'[{"text": "a"},\n {"text" "b"}]', "line 2: not valid JSON (Expecting ':' delimiter, column 10)"),
-    (b'[{"text": "a"}', "line 1: a comma or the end of the array is missing"),
+    (b'[{"text": "a"}', "line 1: not valid JSON (Expecting ',' delimiter"),
     (b"", "the prompt file holds no records"),
     (b"\n \n", "the prompt file holds no records"),
 ]
@@ -312,6 +314,37 @@ def test_errors_name_file_and_line_in_one_line(write, content, message):
 def test_ambiguous_tables_are_refused(write, content, message):
     with pytest.raises(ConfigError, match=re.escape(message)):
         RecordFile(write(content, "table.csv"))
+
+
+@pytest.mark.parametrize(
+    ("content", "name", "message"),
+    [
+        (gzip.compress(LINES, mtime=0)[:-9], "a.jsonl.gz", "damaged (Compressed file ended before"),
+        (gzip.compress(b'{"text": "a"}\n[]\n', mtime=0), "a.jsonl.gz", "line 2: a list, not an object"),
+        (in_zstd(LINES)[:-9], "a.jsonl.zst", "damaged ("),
+        (in_zip(LINES, more=b""), "a.zip", "a zip archive of 2 files; unpack it"),
+        (LINES, "a.xlsx", "damaged, or protected by a password"),
+    ],
+    ids=range(5),
+)
+def test_errors_of_packed_files(write, content, name, message):
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        list(RecordFile(write(content, name)))
+
+
+def test_an_excel_sheet_is_read_like_a_csv_file(tmp_path):
+    book = openpyxl.Workbook()
+    for row in (["Quiz"], [], ["question", "answer"], ["two\nlines", 42], [], ["agent", "007"], ["NA", 2.5], ["none"]):
+        book.active.append(row)
+    book.create_sheet("Empty")
+    book.save(path := tmp_path / "quiz.xlsx")
+    file = RecordFile(path)
+    assert [[*row.values()] for row in file] == [["two\nlines", "42"], ["agent", "007"], ["NA", "2.5"], ["none", ""]]
+    assert file.columns == ("question", "answer") and file.place(1).endswith("line 6")
+    book["Empty"].append(["notes"])
+    book.save(path := tmp_path / "two.xlsx")
+    with pytest.raises(ConfigError, match="has 2 sheets with content"):
+        RecordFile(path)
 
 
 def test_a_path_without_a_file(tmp_path):

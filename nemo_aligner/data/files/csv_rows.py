@@ -145,12 +145,17 @@ def _try(content: Content, delimiter: str, is_quoted: bool = True) -> tuple[tupl
     with suppress(ValueError):  # which is raised again, with the line, when all rows are read
         sampled = islice(read_rows(content, Dialect(delimiter, is_quoted=is_quoted)), _SAMPLED_ROWS)
         rows.extend(cells for _, cells in sampled)
-    num_above = next((number for number, cells in enumerate(rows) if _may_be_header(cells)), 0)
+    num_above = num_above_header(rows)
     header, *others = rows[num_above:] or [[]]
     share = sum(len(cells) == len(header) for cells in others) / max(1, len(others))
     is_table = len(header) > 1 and (share > 0 or num_above == 0)
     is_spaced = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
     return (share if is_table else -1, -num_above), Dialect(delimiter, is_spaced, num_above, is_quoted)
+
+
+def num_above_header(rows: list[list[str]]) -> int:
+    """Return the number of rows with a title or a comment above the header."""
+    return next((number for number, cells in enumerate(rows) if _may_be_header(cells)), 0)
 
 
 def _may_be_header(cells: list[str]) -> bool:

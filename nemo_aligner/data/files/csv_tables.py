@@ -24,8 +24,15 @@ def read_csv(content: Content, delimiter: str | None) -> TableRecords:
     decoded(content)  # raises if it is not UTF-8
     dialect = find_dialect(content, delimiter)
     empty_rows: list[int] = []
-    rows = read_rows(content, dialect, empty_rows)
-    above = [cells for _, cells in islice(rows, dialect.num_above)]
+    return table_of(content, read_rows(content, dialect, empty_rows), dialect.num_above, empty_rows)
+
+
+def table_of(content: Content, rows: Iterator[Row], num_above: int, empty_rows: list[int]) -> TableRecords:
+    """Return the records below the header, which follows `num_above` rows.
+
+    `empty_rows` has the lines that `rows` leaves out, by the time it is exhausted.
+    """
+    above = [cells for _, cells in islice(rows, num_above)]
     line, header = next(rows, (0, []))
     _check_is_no_fence((line, header))
     if any(not cells[0].lower().startswith("sep=") for cells in above):

@@ -6,6 +6,7 @@ from nemo_aligner.data.files.unpacking import Content, in_utf8, unpack
 from nemo_aligner.hub import LFS_POINTER
 
 _ARROW, PARQUET = (b"ARROW1", b"\xff\xff\xff\xff"), b"PAR1"  # a file of Arrow's, and a stream
+EXCEL = ".xlsx"
 _TABLES = (".csv", ".tsv", ".tab")
 
 
@@ -13,10 +14,16 @@ def open_records(path: str, encoding: str | None, delimiter: str | None):
     """The records of a file: `JsonLines` or `TableRecords`. Raises ValueError with the problem and its fix."""
     content = unpack(path)
     head = content.head()
+    if content.name.lower().endswith((".xls", ".ods", ".numbers")):
+        raise ValueError("this kind of spreadsheet is not read; save it as .xlsx, or as CSV UTF-8")
     if head.startswith(LFS_POINTER):
         raise ValueError("this is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
     if head.startswith((*_ARROW, PARQUET)):
         return _open_table(content, head)
+    if content.name.lower().endswith(EXCEL):
+        from nemo_aligner.data.files.excel import read_excel  # here, because it imports pandas
+
+        return read_excel(content)
     content = in_utf8(content, encoding)
     is_json = content.head().removeprefix(b"\xef\xbb\xbf").lstrip()[:1] in (b"{", b"[")
     if not is_json and (delimiter or content.name.lower().endswith(_TABLES)):

@@ -2,10 +2,6 @@
 
 import json
 import re
-from collections.abc import Iterator
-from dataclasses import replace
-
-import numpy as np
 
 from nemo_aligner.data.files.json_lines import LONGEST_RECORD, TOO_DEEP, JsonLines
 from nemo_aligner.data.files.unpacking import Content, decoded
@@ -32,64 +28,22 @@ def is_document(content: Content) -> bool:
 
 
 def read_document(content: Content) -> JsonLines:
-    """The records of such a text, in memory."""
-    text = decoded(content)
-    lines, numbers, number, counted = [], [], 1, 0
-    for position, line in counting(_records(text), f"reading {content.path}"):
-        number, counted = number + text.count("\n", counted, position), position
-        lines.append(line)
-        numbers.append(number)
-    return JsonLines(replace(content, data="\n".join(lines).encode()), np.asarray(numbers, np.int64))
-
-
-def _records(text: str) -> Iterator[tuple[int, str]]:
-    """Each record's position, and its JSON in one line."""
-    start = _BLANKS.match(text).end()
-    if text[start] == "[":
-        yield from _items(text, start)
-        return
-    value, end = _parse(text, start)
-    rows = rows_within(value) if _BLANKS.match(text, end).end() == len(text) else None
-    if rows is not None:
-        yield from ((start, json.dumps(row)) for row in rows)
-        return
-    while start < len(text):
-        _, end = _parse(text, start)
-        yield start, _in_one_line(text[start:end])
-        start = _BLANKS.match(text, end).end()
-
-
-def _items(text: str, start: int) -> Iterator[tuple[int, str]]:
-    """Those of the array that begins there, and ends the text."""
-    position = _BLANKS.match(text, start + 1).end()
-    while text[position : position + 1] != "]":
-        _, end = _parse(text, position)
-        yield position, _in_one_line(text[position:end])
-        position = _BLANKS.match(text, end).end()
-        if text[position : position + 1] == ",":
-            position = _BLANKS.match(text, position + 1).end()
-        elif text[position : position + 1] != "]":
-            raise _problem(text, position, "a comma or the end of the array is missing")
-    if _BLANKS.match(text, position + 1).end() != len(text):
-        raise _problem(text, position + 1, "extra text after the array")
-
-
-def _parse(text: str, start: int) -> tuple[object, int]:
-    """The value that begins there, and where it ends."""
+    """Return the records of such a text. It is parsed in memory."""
+    text, values = decoded(content), []
+    end = _BLANKS.match(text).end()
     try:
-        return _DECODER.raw_decode(text, start)
+        while end < len(text):  # jq writes one value after the other
+            value, end = _DECODER.raw_decode(text, end)
+            values.append(value)
+            end = _BLANKS.match(text, end).end()
     except json.JSONDecodeError as error:
-        raise _problem(text, error.pos, f"not valid JSON ({error.msg}, column {error.colno})") from None
+        raise ValueError(f"line {error.lineno}: not valid JSON ({error.msg}, column {error.colno})") from None
     except RecursionError:
-        raise _problem(text, start, TOO_DEEP) from None
-
-
-def _problem(text: str, position: int, problem: str) -> ValueError:
-    return ValueError(f"line {1 + text.count(chr(10), 0, position)}: {problem}")
-
-
-def _in_one_line(value: str) -> str:
-    return value.replace("\r", " ").replace("\n", " ")  # JSON has them between values alone
+        raise ValueError(TOO_DEEP) from None
+    if len(values) == 1:
+        values = value if isinstance(value, list) else rows_within(value) or values
+    lines = (json.dumps(row).encode() + b"\n" for row in counting(values, f"reading {content.path}"))
+    return JsonLines(content.holding(lines), unit="record")
 
 
 def rows_within(value: dict) -> list[dict] | None:

@@ -24,11 +24,11 @@ class JsonLines:
     Opening finds the lines, in about a second per GB, and keeps 8 bytes for each.
 
     Args:
-        numbers: int64 array, the lines of the user's file from which these were made, counted from 1.
+        unit: what a line of `content` is in the user's file, for messages.
     """
 
-    def __init__(self, content: Content, numbers: np.ndarray | None = None):
-        self._content, self._numbers = content, numbers
+    def __init__(self, content: Content, unit: str = "line"):
+        self._content, self._unit = content, unit
         with content.open() as file:
             self._offsets, self._rows_after_blanks = _line_offsets(file)
             self.num_bytes = file.seek(0, 2)
@@ -56,9 +56,7 @@ class JsonLines:
                 yield record if names is None else {name: value for name, value in record.items() if name in names}
 
     def place(self, row: int) -> str:
-        if self._numbers is not None:
-            return f"line {self._numbers[row]}"
-        return f"line {1 + row + bisect_right(self._rows_after_blanks, row)}"
+        return f"{self._unit} {1 + row + bisect_right(self._rows_after_blanks, row)}"
 
 
 def parse_object(line: bytes) -> dict:

@@ -20,9 +20,9 @@ class RecordFile(Sequence):
     """The records of a file, or of several as one, by row number. Each is a dict of its own, with values as in JSON.
 
     JSON Lines are read from the disk on access; opening them takes about a second per GB and keeps 8 bytes for each
-    line. Arrow files are mapped into memory. Of Parquet files, the columns that are read stay in memory; of CSV, JSON
-    arrays, and compressed files and those in another encoding than UTF-8, all does. An instance holds no open file, so
-    it can be pickled to loader workers.
+    line. Arrow files are mapped into memory. Of Parquet files, the columns that are read stay in memory, and of CSV and
+    Excel files all of them. JSON arrays, compressed files and other encodings than UTF-8 are first copied to a
+    temporary file. An instance can be pickled to loader workers.
 
     Args:
         source: path of a file, of a folder with files of one format, or of one that `save_to_disk` has written; or a

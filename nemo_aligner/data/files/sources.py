@@ -6,10 +6,11 @@ import os
 import re
 
 from nemo_aligner.data.files import hub
+from nemo_aligner.data.files.formats import EXCEL
+from nemo_aligner.data.files.unpacking import COMPRESSIONS
 from nemo_aligner.errors import ConfigError
 
 _ENDINGS = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".tab", ".parquet", ".arrow")
-_PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 
 
 def find_files(source: str) -> list[str]:
@@ -33,7 +34,7 @@ def find_files(source: str) -> list[str]:
 
 def is_data_file(path: str) -> bool:
     """Whether it is a file that has records, by its name."""
-    return os.path.isfile(path) and _is_data(path)
+    return os.path.isfile(path) and (_is_data(path) or path.lower().endswith(EXCEL))
 
 
 def _files_of_folder(folder: str) -> list[str]:
@@ -80,7 +81,7 @@ def _is_data(name: str) -> bool:
 def _stem(name: str) -> str:
     """The name without the endings that tell its format, if they do."""
     stem, ending = os.path.splitext(name)
-    if ending.lower() in _PACKED:
+    if ending.lower() in COMPRESSIONS:
         return os.path.splitext(stem)[0] if _is_data(stem) else stem
     return stem if ending.lower() in _ENDINGS else name
 

@@ -122,7 +122,7 @@ class ArrowBlocks:
 
     def __init__(self, content: Content):
         self.content = content
-        source = pa.memory_map(content.path) if content.data is None else pa.BufferReader(content.data)
+        source = pa.memory_map(content.readable_path)
         if content.head().startswith(b"ARROW1"):
             with pyarrow.ipc.open_file(source) as file:
                 self._batches = [file.get_batch(number) for number in range(file.num_record_batches)]

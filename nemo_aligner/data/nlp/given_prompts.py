@@ -5,7 +5,6 @@ from dataclasses import replace
 
 from nemo_aligner.data.files.in_memory import listed
 from nemo_aligner.data.nlp.columns import names_in
-from nemo_aligner.data.nlp.model_inputs import inputs_of_prompt
 from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, with_text
@@ -25,7 +24,7 @@ def records_of(prompts: Iterable, tokenizer, form: RecordForm = AS_IT_IS) -> lis
         TypeError: if these are no several prompts.
         ConfigError: for one that cannot be used, with its number.
     """
-    given = listed(prompts, "prompts", lambda row: inputs_of_prompt(row, form if isinstance(row, dict) else AS_IT_IS))
+    given = listed(prompts, "prompts")
     records = []
     for number, prompt in enumerate(given, 1):
         try:

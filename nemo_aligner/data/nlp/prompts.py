@@ -27,6 +27,7 @@ from nemo_aligner.data.nlp.sft_answers import answer_to_learn, calls_to_learn
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.labels import value_text
 from nemo_aligner.log import log
+from nemo_aligner.stored_files import write_atomically
 
 _NUM_COMPARED = 100  # rows, to see whether all have the same prompt
 
@@ -196,4 +197,4 @@ def _prompt(record: dict, records: RecordFile, row: int, form: RecordForm) -> di
 def write_empty_prompts(path: str | Path, count: int) -> None:
     """Write a prompt file for an environment whose `reset` gives the whole task."""
     rows = ({"messages": [{"role": "user", "content": ""}], TASK_INDEX: row} for row in range(count))
-    Path(path).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    write_atomically(Path(path), "".join(json.dumps(row) + "\n" for row in rows))

@@ -1,0 +1,52 @@
+"""Terminals, file systems and interpreters that differ from the usual ones."""
+
+import errno
+import os
+
+import pytest
+
+from nemo_aligner.environments.pickling import pickled_together
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.hub import fetching
+from nemo_aligner.rewards.find_function import PYTHON_MARK, Source, find_named
+from nemo_aligner.storage.run_folder import RunFolder
+from nemo_aligner.stored_files import workspace
+from nemo_aligner.terminal import show_error
+
+
+def test_escape_sequences_are_spelled_out(capsys):
+    show_error("column \x1b[2J\x1b]0;title\x07\r größe\nnext")
+    assert capsys.readouterr().err == "error: column \\x1b[2J\\x1b]0;title\\x07\\r größe\nnext\n"
+
+
+def test_a_pickle_of_another_python_is_not_loaded(tmp_path):
+    (content,) = pickled_together([lambda responses: 7])
+    (path := tmp_path / "f.pickle").write_bytes(content)
+    assert find_named(Source("reward", f"{path}:f"), "function")([]) == 7
+    path.write_bytes(content.removesuffix(PYTHON_MARK) + b"\nPython 3.99")
+    with pytest.raises(ConfigError, match=r"stored by Python 3\.99, and this is Python 3"):
+        Source("reward", f"{path}:f")
+
+
+def test_a_run_is_refused_where_folders_cannot_be_renamed(tmp_path, monkeypatch):
+    def refuse(path, target):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    monkeypatch.setattr(type(tmp_path), "rename", refuse)
+    with pytest.raises(ConfigError, match="cannot rename folders"), RunFolder(tmp_path / "run", None):
+        pass
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_workspace_that_a_kill_has_left_is_deleted_by_the_next_attempt(tmp_path):
+    killed = workspace(tmp_path / "model.nemo", "export")
+    (killed.__enter__() / "weights").touch()
+    with workspace(tmp_path / "model.nemo", "export") as folder:
+        assert list(folder.iterdir()) == []
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_an_error_of_xet_is_one_line():
+    with pytest.raises(ConfigError, match=r"org/model could not be downloaded .*\(No space\)"):  # noqa: SIM117
+        with fetching("org/model", None, "model"):
+            raise RuntimeError("No\nspace")
