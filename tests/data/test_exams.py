@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from nemo_aligner.data.nlp import choices, prompt_forms
+from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.errors import ConfigError
@@ -37,6 +38,15 @@ def test_a_file_that_does_not_show_its_first_number_is_refused(read):
         read([{"question": "q", **OPTIONS, "cop": number} for number in (1, 2)])
 
 
+def test_numbers_in_a_table_are_not_read_as_the_texts_of_options(read):
+    rows = [{"A": "2", "B": "3", "C": "4", "answer": "2"}, {"A": "x", "B": "y", "C": "z", "answer": "3"}]
+    assert [answer for _, answer in read([{"question": "q", **row} for row in rows])] == ["B", "C"]
+
+
+def test_advice_names_no_option_as_the_answer():
+    assert likely_column({"text": "q", "answerA": "x", "answerB": "y", "label": "1"}, "answer") == "label"
+
+
 def test_a_file_that_counts_in_both_ways_is_refused(read):
     with pytest.raises(ConfigError, match="is 3, but the options of this file count from 0"):
         read([{"question": "q", **OPTIONS, "cop": number} for number in (0, 3)])
@@ -54,5 +64,6 @@ def test_a_letter_means_the_column_with_its_name(read):
 
 def test_the_manual_lists_every_column_name_that_is_interpreted():
     manual = (Path(__file__).parents[2] / "docs/reference/prompts.md").read_text()
-    listed = set(re.findall("`([^`.]+)[^`]*`", "".join(re.findall(r"(?m)^\|.*", manual)).lower()))
+    cells = re.findall("`([^`]+)`", "".join(re.findall(r"(?m)^\|.*", manual)))
+    listed = {cell.lower().partition(".")[0] for cell in cells}
     assert {*prompt_forms.KNOWN, *choices.KNOWN} - listed == set()

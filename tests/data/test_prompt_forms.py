@@ -74,7 +74,6 @@ UNDERSTOOD = {
     "mbpp": ({"text": "Write f", "code": "def f", "test_list": ["assert"]}, {"text": "Write f"}, None),
     "llama2 chats as text": ({"text": "<s>[INST] q [/INST] a </s>"}, {"text": "<s>[INST] q [/INST]"}, "a"),
     "numbers that are no options": ({"question": "q", "a": 6, "b": 7, "answer": 42}, [Q], 42),
-    "an email's body is only a column": ({"Body": "b", "Question": "q", "Answer": "2"}, "q", "2"),
     "question with an input": ({"question": "q", "input": "i", "answer": "2"}, "q\n\ni", "2"),
     "a prompt with its input": ({"prompt": "q", "input": "x", "output": "a"}, "q\n\nx", "a"),
     "alpaca with turns before": (
@@ -171,6 +170,8 @@ def test_columns_may_be_nested_or_joined(columns, found):
 
 
 REFUSED = [
+    ({"Body": "b", "Question": "q", "Answer": "2"}, {}, "as SVAMP needs, give --columns '{context: Body}'"),
+    ({"Which gas?": "Which metal?", "Neon": "Tin"}, {}, "add a header"),
     ({"goal": "g", "sol1": "a"}, {}, "no prompt among the keys ['goal', 'sol1']; name the column"),
     ({"translation": {"de": "d", "en": "e"}}, {}, "no prompt among the keys ['translation.de', 'translation.en']"),
     (

@@ -82,6 +82,8 @@ def find_dialect(content: Content, delimiter: str | None) -> Dialect:
     if best[0] < 0:
         return Dialect(_NO_DELIMITER)  # a single column
     equal = [dialect for score, dialect in tried if score == best]
+    if content.name.lower().endswith((".tsv", ".tab")):
+        equal = [dialect for dialect in equal if dialect.delimiter == "\t"] or equal
     if len(equal) > 1:
         names = " or ".join(_DELIMITERS[dialect.delimiter] for dialect in equal)
         raise ValueError(f"{names} could be the delimiter; set model.data.delimiter (--delimiter)")

@@ -113,6 +113,8 @@ def right_option(
         ValueError: if it can be read in two ways, or is none of options that have a column each.
     """
     for column, value in _answers(record):
+        if first is not None and isinstance(value, str) and value.strip().isdecimal() and value.strip() not in options:
+            value = int(value) if int(value) - first < len(options) else value  # not an option's text, in such a file
         label = label_of(value, without_labels(options), first or 0) or label_of(value, options, first or 0)
         if label is not None:
             return label, column
@@ -209,7 +211,8 @@ def label_of(right, options: dict[str, str], first: int = 0) -> str | None:
     by_number = label_of(int(right), options, first) if right.isdecimal() else None
     if by_text and by_number and by_text != by_number:
         raise ValueError(
-            f"the answer {right!r} may be an option or its number; write its letter, {by_text} or {by_number}"
+            f"the answer {right!r} may be an option or its number; write its letter, {by_text} or {by_number}, or if "
+            "all answers are numbers, give --first-choice 0 or 1"
         )
     letter = right.strip("().").upper()
     return by_text or by_number or (letter if letter in labels else None)

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from itertools import islice
@@ -143,6 +144,8 @@ def likely_column(record: dict, key: str) -> str:
     prompt = str(record.get("text") or find(record, "messages.-1.content"))
     unused = [name for name, value in _named(record) if name not in ("text", "messages") and value != prompt]
     names = [name.removesuffix(".0") for name in unused if not re.search(r"(?i)(?:^|[_.])(?:id|idx|index|step)$", name)]
+    stems = Counter(name[:-1] for name in names)  # columns such as answerA and answerB are options
+    names = [name for name in names if len(name) < 2 or stems[name[:-1]] == 1]
     similar = [name for name in names if key[:4] in name.lower()] or get_close_matches(key, names)
     same_meaning = [name for name in names if {name, key} == {"answer", "ground_truth"}]
     return (same_meaning or similar or names[::-1] or ["COLUMN"])[0]

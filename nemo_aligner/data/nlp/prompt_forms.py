@@ -17,7 +17,7 @@ _QUESTIONS = (
     "prompt", "input", "inputs", "ctx", "turns.0",
 )  # fmt: skip
 # What a question is about stands before it, and its input behind it. An instruction's `context` is an input, too.
-_BEFORE = ("context", "passage", "article", "premise", "story")
+_BEFORE = ("context", "passage", "flores_passage", "article", "premise", "story")
 _BEHIND = ("input", "inputs")
 _ANSWERS = (
     "answer", "final_answer", "expected_answer", "correct_answer", "correct answer", "ground_truth",
@@ -160,7 +160,10 @@ def lack_of_prompt(record: dict) -> str:
     if "text" in record:
         return f'"text" is a {type(record["text"]).__name__}; put the prompt there as a string'
     names = names_in(record)
-    if any(len(name.split()) > _LONGEST_NAME or name.replace(".", "", 1).isdecimal() for name in record):
+    if any(
+        len(name.split()) > _LONGEST_NAME or name.endswith("?") or name.replace(".", "", 1).isdecimal()
+        for name in record
+    ):
         return (
             f"no prompt among the keys {names!r:.200}, which look like a row of data; add a header as the first line, "
             "with names such as question and answer"
@@ -240,6 +243,11 @@ def with_its_options(reading: Reading, record: dict, first_choice: int | None) -
 def _of_question(known: dict, question: str, first_choice: int | None) -> Reading:
     others = {key: value for key, value in known.items() if key != question}
     topic, given = _column(others, _BEFORE), _column(others, _BEHIND)
+    if topic is None and (body := _column(others, ("body",))) and isinstance(known[body], str):
+        raise ValueError(
+            f'"{body}" may or may not belong to the prompt; to put it before the question, as SVAMP needs, give '
+            f"--columns '{{context: {body}}}', and to leave it out, '{{messages: {question}}}'"
+        )
     is_input = question.lower() in ("instruction", "definition") and str(topic).lower() == "context"
     for column in (each for each in (topic, given) if each and not isinstance(known[each], str)):
         raise ValueError(

@@ -34,7 +34,8 @@ def equals_reference(reply: Reply, references: Sequence[str], form: Form = str) 
         return reply.is_finished and _is_one_of(reply.said, references, form)
     # A marked answer is found in a text whose punctuation, spaces and LaTeX fonts have been made plain.
     wanted = [" ".join(with_plain_punctuation(text).split()) for each in references for text in (each, plain(each))]
-    return all(_is_one_of(" ".join(each.split()), wanted, form) for each in stated)
+    forms = ([" ".join(text.split()) for text in (each, plain(_bare(each)))] for each in stated)
+    return all(any(_is_one_of(text, wanted, form) for text in texts) for texts in forms)
 
 
 def _is_one_of(answer: str, references: Sequence[str], form: Form) -> bool:

@@ -23,7 +23,8 @@ _CHANGE_OF_SCRIPT = re.compile(rf"(?<={CJK})(?=[!-}}])|(?<=[!-}}])(?={CJK})")  #
 _STRUCK_OUT = re.compile(r"~~[^~\n]+~~")
 _STEP_NUMBER = re.compile(r"^[ \t#*]*(?:step \d+\b[.:]?|\d{1,2}[.)](?= .*\w)|[-\u2022] )", re.IGNORECASE | re.MULTILINE)
 _ABBREVIATION = r"(?<!\b[A-Z]\.)(?<!\.[a-z]\.)(?<!\b(?:Mr|Ms|Dr|St|Mt|Jr|vs)\.)(?<!\bMrs\.)"
-_SENTENCE_END = re.compile(rf"\n|(?<=[.!?]){_ABBREVIATION} +(?!=)|(?<=[A-Z]\.) (?=(?:The|It|This|So|Or|If|Wait|Hmm)\b)")
+_FIRST_WORD = r"(?:The|It|This|So|Or|If|Wait|Hmm|Would|Let|Here|Note)\b"  # shows that "B." was no initial
+_SENTENCE_END = re.compile(rf"\n|(?<=[.!?]){_ABBREVIATION} +(?!=)|(?<=[A-Z]\.) (?={_FIRST_WORD})")
 
 OR = r"(?:or|oder|ou|o(?= )|или)\b|或"
 AND = r"(?:and|und|et|y|as well as)\b"

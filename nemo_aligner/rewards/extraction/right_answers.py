@@ -139,20 +139,21 @@ def check_solution(record: Mapping) -> None:
 
 def check_choice(record: Mapping) -> None:
     """The same for `right_choice`, and if the prompt does not show the options, or not the right one among them."""
-    label, _ = right_choice(answer := record.get("answer"), record, question_of(record))
-    chat = record.get("messages", record.get("text"))
+    answer, chat = record.get("answer"), record.get("messages", record.get("text"))
     if chat is None:  # a reward server's client may send no record of the prompt
+        right_choice(answer, record, question_of(record))
         return
     prompt = chat if isinstance(chat, str) else "\n".join(message["content"] for message in chat)
     of_columns = _options(record, "")
-    if label in of_columns and all(text.strip() in prompt for text in of_columns.values()):
-        return
-    if shows_options(prompt, label):
-        return
-    if shows_options(prompt, "A") or shows_options(prompt, "1"):
+    shown = of_columns if all(text.strip() in prompt for text in of_columns.values()) else {}
+    if shown or any(shows_options(prompt, label) for label in ("A", "1", str(answer).strip("() ."))):
+        label, _ = right_choice(answer, record, question_of(record))
+        if label in shown or shows_options(prompt, label):
+            return
         raise ValueError(f"the answer {answer!r:.60} is not among the prompt's options; write the option's letter")
     raise ValueError(
         "the prompt shows no options, so multiple_choice would reward guessing; name the columns of the question and "
         "its options, as in --columns '{question: COLUMN, choices: COLUMN}' or '{question: COLUMN, option_a: COLUMN, "
-        "option_b: COLUMN}', or for labels without options, use --reward label"
+        "option_b: COLUMN}'. If the right option always has the same column, first shuffle the options into one list. "
+        "For labels without options, use --reward label"
     )

@@ -31,6 +31,7 @@ def test_a_reference_matches_itself(options):
         "food.",
         "**food**",
         "*food*.",
+        "The answer is **food**. We eat it.",
         "```\nfood\n```",
         "`food`",
         "\uff46ood。",

@@ -24,6 +24,18 @@ def accepted(question, response):
         (GASES, "A. Oxygen\nB. Nitrogen\nC. Argon", ""),
         (GASES, "Option A is correct. Option B is correct.", ""),
         (NUMBERS, "The answer is 30.", "B"),
+        (GASES, "The most common gas is **B. Nitrogen**.\n\nIt makes up 78 %, while oxygen makes up 21 %.", "B"),
+        (GASES, "The most common gas is:\n\n**B. Nitrogen**\n\nOxygen is the second.", "B"),
+        (GASES, "B. Nitrogen. It makes up 78 % of the air, followed by oxygen.", "B"),
+        (GASES, "B. Nitrogen is the most common gas. Oxygen is second.", "B"),
+        (GASES, "B. Nitrogen (78 %)\n\nOxygen is second.", "B"),
+        (GASES, "Great question!\n\nb) Nitrogen\n\nIt is followed by oxygen.", "B"),
+        (GASES, "It's **B**. Oxygen is only 21 %.", "B"),
+        (GASES, "The answer is B. Would you like to know more about oxygen or argon?", "B"),
+        (GASES, "B\n\nActually, many people assume it is oxygen.", ""),
+        (GASES, "A. Oxygen makes up 21 %.\nB. Nitrogen makes up 78 %.\nSo it is nitrogen.", "B"),
+        (GASES, "A. Oxygen is not it. The most common gas is nitrogen.", "B"),
+        (GASES, "It is A. Oxygen or B. Nitrogen.", ""),
     ],
 )
 def test_at_most_one_choice_is_accepted(question, response, label):
