@@ -108,7 +108,7 @@ class Rows(_WithPaths):
 
     @property
     def table(self) -> pd.DataFrame:
-        """The rows, which are read from the file when they are first asked for."""
+        """The rows, with the dataset's columns and the reward's values. They are read when first asked for."""
         if self._table is None:
             self._table = read_table(Path(str(self.path)))
         return self._table
@@ -147,11 +147,24 @@ class Evaluation(_WithSummary):
 
 def read_table(path: Path) -> pd.DataFrame:
     """Return the rows of a data file. Unlike pandas' readers, this keeps texts such as "007", and large integers."""
-    table = pd.DataFrame(rows := list(RecordFile(str(path))))
+    table = pd.DataFrame(rows := _with_nested_columns(list(RecordFile(str(path)))))
     for name in table.select_dtypes(float):
         if pd.api.types.infer_dtype(values := [row.get(name) for row in rows]) == "integer":  # with missing values
             table[name] = pd.array(values)
     return table
+
+
+def _with_nested_columns(rows: list[dict]) -> list[dict]:
+    """Return the rows with the dataset's columns and the reward's values as columns of their own.
+
+    A name that is taken gets a prefix, as in `record.prompt`.
+    """
+    for key, mark in (("record", "prompt_index"), ("details", "reward")):  # the mark shows that the column is ours
+        taken = {name for row in rows for name in row}
+        for row in (row for row in rows if mark in row and isinstance(row.get(key), dict)):
+            nested = {name: value for name, value in row[key].items() if not name.startswith("_")}
+            row |= {f"{key}.{name}" if name in taken else name: value for name, value in nested.items()}
+    return rows
 
 
 def _working_directory() -> str:

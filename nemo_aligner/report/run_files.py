@@ -57,6 +57,7 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     Columns are the names in a line of the log; `prompt` is the prompt's index. Texts are left out, as they may be
     large; `texts_of` fetches them. The split "val" also has the columns of `with_labels` and, if the run has
     validated greedily, the column `greedy`: the reward of the greedy response to that prompt at that step, or NaN.
+    With several rewards, `greedy_<name>` has the same for each.
     """
     folder = run / "rollouts"
     columns, labels = read_references(folder)
@@ -71,7 +72,9 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     if split != "val":
         return rollouts
     if not (greedy := read_rollouts(run, GREEDY)).empty:
-        rollouts = rollouts.join(greedy.groupby(["step", "prompt"]).reward.mean().rename(GREEDY), on=["step", "prompt"])
+        names = {name: name.replace("reward", GREEDY, 1) for name in reward_names(greedy) if _DETAIL not in name}
+        means = greedy.groupby(["step", "prompt"])[[*names]].mean().rename(columns=names)
+        rollouts = rollouts.join(means, on=["step", "prompt"])
     return with_labels(rollouts, labels)
 
 
@@ -150,13 +153,18 @@ def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -
 
 def texts_of(rollouts: pd.DataFrame) -> Iterator[tuple[str, str, dict, list[dict]]]:
     """Prompt and response of each, what else the prompt's line in its file said, and an episode's messages."""
+    for line in lines_of(rollouts):
+        # earlier versions did not log the record
+        yield line["prompt"], line["response"], line.get("record", {}), line.get("messages", [])
+
+
+def lines_of(rollouts: pd.DataFrame) -> Iterator[dict]:
+    """Yield each rollout's whole line from its file."""
     for path, offset in zip(rollouts.path, rollouts.offset, strict=True):
         with open(path, "rb") as file:
             file.seek(offset)
             line = json.loads(file.readline())
-        line = json.loads(json.dumps(line, ensure_ascii=False).encode(errors="replace"))  # Arrow rejects surrogates
-        # earlier versions did not log the record
-        yield line["prompt"], line["response"], line.get("record", {}), line.get("messages", [])
+        yield json.loads(json.dumps(line, ensure_ascii=False).encode(errors="replace"))  # Arrow rejects surrogates
 
 
 def reward_names(rollouts: pd.DataFrame) -> list[str]:

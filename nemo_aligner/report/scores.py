@@ -137,7 +137,7 @@ def _differences(scores: Mapping[str, pd.DataFrame], difference: str) -> dict[st
 def _of_prompts(rollouts: pd.DataFrame, threshold: float | None) -> pd.DataFrame:
     """A row for each prompt."""
     of_prompt = rollouts.groupby("prompt")
-    names = [*reward_names(rollouts), *[GREEDY] * (GREEDY in rollouts)]
+    names = [*reward_names(rollouts), *(name for name in rollouts if name.startswith(GREEDY))]
     scores = {name: of_prompt[name].mean() for name in names if rollouts[name].notna().any()}
     needs_call = of_prompt.needs_call.first() if "needs_call" in rollouts else pd.Series(dtype=object)
     if needs_call.nunique() == 2:  # a model that never calls a tool gets full marks on one of the two kinds

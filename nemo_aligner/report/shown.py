@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from nemo_aligner.report.chats import in_words, messages_of
-from nemo_aligner.report.run_files import texts_of
+from nemo_aligner.report.run_files import lines_of, texts_of
 
 MEASURED_PROMPTS, NUM_CHANGED = 100, 25
 NUM_STEPS, PROMPTS_OF_A_STEP, NUM_EXTREMES, NUM_UNSOLVED, NUM_RESPONSES = 8, 16, 10, 25, 16
@@ -43,6 +43,7 @@ def shown_prompts(
     rollouts = [_measured(measured, place), _of_training(given, is_given=True), _of_training(sampled)]
     rollouts = pd.concat(rollouts, ignore_index=True)
     texts, rollouts["text"], rollouts["record"], rollouts["turns"] = zip(*texts_of(rollouts), strict=True)
+    rollouts["of_reward"] = list(map(_values_of_reward, lines_of(rollouts)))
     chats = {text: messages_of(text) for text in set(texts)}
     before, after = _frame([*chats]) if all(chat == [("", text)] for text, chat in chats.items()) else ("", "")
     rollouts["messages"] = [chats[text] for text in texts]
@@ -161,9 +162,17 @@ def _prompt(rollouts: pd.DataFrame, longest: int) -> dict:
         "rewards": [_number(by_turn.mean_reward.get(turn, np.nan)) for turn in range(first.num_turns)],
         "responses": [
             {"turns": _turns(each, longest), "reward": _number(each.reward), "note": each.note}
+            | ({"values": each.of_reward} if each.of_reward else {})
             for each in rollouts.itertuples()
         ],
     }
+
+
+def _values_of_reward(line: Mapping) -> list[str]:
+    """Return the parts of a response's reward, and the values and errors that were returned with it, as texts."""
+    values = {name: value for name, value in line.items() if name.startswith("reward_")} | (line.get("details") or {})
+    texts = {name: f"{value:.4g}" if isinstance(value, float) else str(value) for name, value in values.items()}
+    return [f"{name}: {_shortened(text, LONGEST_VALUE)}" for name, text in texts.items() if values[name] is not None]
 
 
 def _turns(rollout, longest: int) -> list[dict]:
