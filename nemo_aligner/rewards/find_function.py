@@ -23,9 +23,9 @@ from nemo_aligner.package_info import __package_name__
 from nemo_aligner.rewards.reach import Reach, is_users_file
 
 GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
-# Follows a pickle, whose bytecode would crash another version. Pickles of 0.14.0 and earlier have none.
+# Follows a pickle, whose bytecode would crash another version, and precedes any `migration.ending_of_pickle`.
 PYTHON_MARK = b"\nPython %d.%d" % sys.version_info[:2]
-_PYTHON_OF_PICKLE = re.compile(rb"\nPython \d+\.\d+\Z")
+_PYTHON_OF_PICKLE = re.compile(rb"\nPython \d+\.\d+(?=(?:\n.{71})?\Z)")
 PICKLE = ".pickle"  # ends the file of a function that `nemo_aligner.train` has written
 
 
@@ -63,7 +63,7 @@ class Source:
             if found[0] != PYTHON_MARK:
                 pickled, own = found[0].decode().strip(), PYTHON_MARK.decode().strip()
                 raise self.error(f"it was stored by {pickled}, and this is {own}", "give it from Python again")
-            object.__setattr__(self, "content", found.string[: found.start()])
+            object.__setattr__(self, "content", found.string[: found.start()] + found.string[found.end() :])
 
     @property
     def folder(self) -> Path:

@@ -27,7 +27,6 @@ from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.log import log
 from nemo_aligner.rewards.find_function import Source, find_function
 from nemo_aligner.rewards.functions.reasoning_view import mentions_tag
 
@@ -194,30 +193,6 @@ def test_paths_are_expanded_and_results_survive_a_change_of_folder(monkeypatch, 
     assert (pickle.loads(stored).output, copy.copy(run).output) == (Path("trained"), tmp_path / "trained")
     assert [run.folder, run.output, rows.path] == [tmp_path / each for each in given]
     assert str(tmp_path / "trained") in repr(run) and list(rows.table["response"]) == ["a"]
-
-
-@pytest.mark.parametrize("columns", [{"messages": "{doc} {q}"}, "{messages: '{doc} {q}'}"])
-def test_objects_are_checked_with_the_calls_columns(inputs, columns):
-    with pytest.raises(TypeError, match=r"prompts\[0\]\['doc'\] has the type object"):
-        inputs.as_names({"prompts": [{"q": "a?", "doc": object()}], "columns": columns})
-    names = inputs.as_names({"prompts": [{"q": "a?", "doc": "b", "text": object()}], "columns": columns})
-    assert json.loads(names["prompts"].read_text()) == {"q": "a?", "doc": "b", "text": "<object object>"}
-
-
-@pytest.mark.parametrize("column", ["answer", "label"])
-def test_an_object_as_an_answer_is_rejected_only_if_the_call_asks_for_sft(inputs, column):
-    values = {"prompts": [{"question": "a?", column: object()}], "sft_epochs": 1}
-    assert inputs.as_names(values | {"sft_epochs": 0})["prompts"].is_file()
-    with pytest.raises(TypeError, match=rf"prompts\[0\]\['{column}'\] has the type object"):
-        inputs.as_names(values)
-
-
-@pytest.mark.parametrize("keywords", [{}, {"kl_penalty": 0.1}, {"labels": "none"}])
-def test_the_label_grader_accepts_an_object_as_a_label_with_a_warning(inputs, monkeypatch, keywords):
-    monkeypatch.setattr(log, "warning", (warnings := []).append)
-    names = inputs.as_names({"prompts": [{"question": "a?", "label": object()}], "reward": "label", **keywords})
-    assert json.loads(names["prompts"].read_text()) == {"question": "a?", "label": "<object object>"}
-    assert ["prompts[0]['label'] has the type object" in each for each in warnings] == [True]
 
 
 def test_an_iterator_may_reuse_one_dict_for_all_rows(inputs):

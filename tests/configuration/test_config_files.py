@@ -58,7 +58,7 @@ def test_what_is_no_checkpoint_is_refused(files):
         ('{"text": "a"}\n{"text": \n', ["bad.jsonl, line 2", "not valid JSON"]),
         ('{"text": "a"}\n\n{"other": "b"}\n', ["bad.jsonl, line 3", "no prompt", "['other']"]),
         ('{"text": 1}\n', ["bad.jsonl, line 1", '"text" is a int']),
-        ('["a"]\n', ["bad.jsonl, line 1", "a str, not an object"]),
+        ('["a"]\n', ["bad.jsonl, record 1", "a str, not an object"]),
         ('{"text": "a"}\n', ["model.data.data_prefix: the 1 training prompts are fewer", "num_rollout_samples=8"]),
     ],
 )

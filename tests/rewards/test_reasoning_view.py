@@ -57,3 +57,10 @@ def test_a_column_can_follow_another_view_of_the_responses(load, view):
     function, record = load(f"def f({view}, answer):\n    return answer\n"), {"answer": "billing"}
     assert function.signature.problem_with(record) is None and "answer" in function.signature.record_keys
     assert function([""], [RESPONSE], records=[record], raw_responses=[TEXT], response_tokens=[[1]]) == ["billing"]
+
+
+@pytest.mark.parametrize("view", ["full", "full_without_tag"])
+def test_a_function_that_adds_the_opening_tag_does_not_double_it(load, view):
+    response = response_text(Message.parse({"role": "assistant", "content": "so</think>8"}, "<think>"))
+    function = load('def f(responses):\n    return ["<think>" + each for each in responses]\n', view)
+    assert function(["<think>"], [response]) == [TEXT]

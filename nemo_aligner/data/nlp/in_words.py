@@ -104,5 +104,5 @@ def _doubt(record: dict) -> str:
     if len(chat) > 1 and chat[-1]["role"] == "assistant":
         return "; that text seems to end with the answer, which --columns '{messages: text}' takes out"
     if isinstance(question, str) and question.strip() not in text:
-        return "; the question is not in it, which --columns '{messages: \"{text} {question}\"}' puts after it"
+        return "; the question is not in it, which --columns '{context: text}' puts after it"
     return ""

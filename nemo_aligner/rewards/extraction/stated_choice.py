@@ -3,81 +3,90 @@
 import re
 from collections.abc import Mapping, Sequence
 
+from nemo_aligner.rewards.extraction import prose
 from nemo_aligner.rewards.extraction.choices import as_words
-from nemo_aligner.rewards.extraction.prose import CORRECTION, HEDGE, THEREFORE, first_sentence, sentences
 
+UNCLEAR = ""
 _LABEL = r"(?i:(?:option|choice) )?\(?([A-J]|[a-j](?=\)))\)?"
 _LABELLED = re.compile(rf"{_LABEL}(?:(?<=\))|[.:]|$) ?(.*)")
 _BARE = re.compile(r"It(?:'s| is) \(?([A-J])\)?(?:[.!]|$)")
-_LEAD_IN = re.compile(r" (?:is|are|was|would be):? (?=(?i:option )?\(?[A-J][).:] )")
-_VERDICT = re.compile(rf"{_LABEL} is (?:the )?(?:correct|right|best)(?: answer| choice| option| one)?\b(?!\?)")
+_LEAD_IN = re.compile(r"(.*) (?:is|are|was|would be):? (?=\(?[A-J][).:] )")
+_VERDICT = re.compile(
+    rf"{_LABEL} is (?:the )?(?:correct|right|best)\b(?!(?: answer| choice| option)?(?:\?|,? (?:only|if|for|but)\b))"
+)
 _MARKUP = re.compile(r"[*#$]+|\\(?:math|text)(?:bf|rm|it)?\{(\(?[A-J]\)?)\}")
-_ASIDE = re.compile(r" \([^()]*\)\W*$")
-_REJECTION = re.compile(r"\b(?:incorrect|wrong|not|only)\b|n't\b")
-_LONGEST_LEAD_IN = 8  # words
-UNCLEAR = ""
+_ASIDE = re.compile(r" \([^()]*\)")
+_DISMISSAL = re.compile(
+    r"(?:(?:This|That|It) [^,.]{0,25})?\b(?:incorrect|wrong|eliminate|ruled? out|is only|is not (?:it|the answer))"
+    r"|No\b[.,]|On second thought",
+    re.IGNORECASE,
+)
+_FEW_WORDS = 8
 
 
-def stated_choice(said: str, options: Mapping[str, str]) -> str | None:
+def stated_choice(said: str, options: Mapping[str, str], question: str) -> str | None:
     """Return the label that the response opens with or calls correct; None unless it clearly commits to one.
 
-    It does not commit if it treats a second option in the same way, as a review of all options does, or if a later
-    sentence hedges or concludes with another label. If it begins a correction without a label, the result is `UNCLEAR`.
+    It does not commit if it treats a second option in the same way, as a review of all options does, or if it goes on
+    to dismiss or correct it, or to conclude with another label. The result is `UNCLEAR` if it goes on to hedge, or
+    with "actually", which may or may not begin a correction.
     """
     said = _MARKUP.sub(r"\1", said)
-    parts, lines = sentences(said), [line.strip() for line in said.splitlines() if line.strip()]
-    labels = {found[1] for part in parts if (found := _VERDICT.match(part))} | _opening_labels(lines, options)
+    parts, lines = prose.sentences(said), [line.strip() for line in said.splitlines() if line.strip()]
+    labels = {found[1] for part in parts if (found := _VERDICT.match(part))}
+    if not any(map(_DISMISSAL.match, parts[:4])):
+        labels |= _opening_labels(lines, options, question)
     if len(labels) != 1 or (label := labels.pop()) not in options:
         return None
     other = re.compile(rf"(?<![\w'])(?!{label})[{''.join(map(re.escape, options))}](?!\w)")
+    corrections = [part for part in parts if prose.CORRECTION.match(part)]
     if any(_offers_another(part, other) for part in parts):
         return None
-    corrections = [index for index, part in enumerate(parts) if CORRECTION.match(part)]
     if corrections:
-        return None if other.search(" ".join(parts[corrections[0] :])) else UNCLEAR
-    return label
+        return UNCLEAR if all(x.startswith("Actually") and not other.search(x) for x in corrections) else None
+    others = [f" {as_words(text)} " for key, text in options.items() if key != label]
+    hedges = [as_words(part) for part in parts if prose.is_tentative(part) and len(part.split()) <= _FEW_WORDS]
+    return UNCLEAR if any(text in f" {hedge} " for hedge in hedges for text in others) else label
 
 
-def _opening_labels(lines: Sequence[str], options: Mapping[str, str]) -> set[str]:
+def _opening_labels(lines: Sequence[str], options: Mapping[str, str], question: str) -> set[str]:
     """Return the label with which a response opens, and those of all other options that it treats in the same way."""
-    whole = [_label_of(line, options, is_whole=True) for line in lines]
-    begun = [_label_of(line, options, is_whole=False) for line in lines]
+    # Only the question's own words may surround the option: "The largest is D. Earth", but not "The smallest is".
+    asked = prose.content_words(question) if prose.without_negations(question) == question else set()
+    labelled = {found[1].upper() for line in lines if (found := _LABELLED.fullmatch(line))}
+    alone = set(filter(None, (_label_of(line, options, None) for line in lines)))
     for index, line in enumerate(lines[:2]):  # a greeting or a lead-in may have a line of its own
-        lead_in = _LEAD_IN.search(line)
-        if index == 0 and (label := whole[0] or (bare[1] if (bare := _BARE.match(line)) else None)):
-            return {label, *filter(None, whole)}
-        if lead_in and not _is_reserved(line[: lead_in.end()]):
-            sentence = line[lead_in.end() :]
-            if label := _label_of(sentence, options, is_whole=False):
-                return {label, *filter(None, whole)}
-        if whole[index] or (index == 0 and begun[0]):
-            return set(filter(None, begun)) | {found[1].upper() for each in lines if (found := _LABELLED.match(each))}
+        lead_in = _LEAD_IN.match(line)
+        if lead_in and _is_made_of(lead_in[1], asked) and (label := _label_of(line[lead_in.end() :], options, set())):
+            return {label, *alone, *re.findall(r" \(?([A-J])\) ", line)}
+        if label := _label_of(line, options, None):
+            return {label, *(labelled if index else alone)}
+        bare = _BARE.match(line)
+        if index == 0 and (label := bare[1] if bare else _label_of(line, options, asked)):
+            return {label, *labelled}
     return set()
 
 
-def _label_of(line: str, options: Mapping[str, str], is_whole: bool) -> str | None:
-    """Return the label of a line that begins with an option's label and its own text.
+def _label_of(line: str, options: Mapping[str, str], allowed: set[str] | None) -> str | None:
+    """Return the label of a line that has only an option's label, or that label and the option's own text.
 
-    With `is_whole`, the line has nothing else, or only the label. Without it, the rest of that sentence may only
-    affirm the option, and the line must name no other label in the same way.
+    With `allowed`, further sentences may follow, and the first one may go on with these content words.
     """
     if (found := _LABELLED.fullmatch(line)) is None:
         return None
-    label, rest = found[1].upper(), found[2]
-    text = as_words(options.get(label, ""))
-    if is_whole:
-        return label if text in (as_words(rest), as_words(_ASIDE.sub("", rest))) or not as_words(rest) else None
-    sentence = first_sentence(rest)
-    has_second = re.search(rf"(?<!\w)\(?(?!{label})[A-J][).:] ", rest)
-    begins = bool(text) and f"{as_words(sentence)} ".startswith(f"{text} ")
-    is_longer = any(
-        len(other) > len(text) and as_words(sentence).startswith(other) for other in map(as_words, options.values())
+    label, own = found[1].upper(), as_words(options.get(found[1].upper(), ""))
+    rest = found[2] if allowed is None else prose.first_sentence(found[2])
+    words = as_words(rest) if as_words(rest) == own else as_words(_ASIDE.sub("", rest))
+    if words in ("", own):
+        return label if "?" not in rest else None
+    is_answer = (
+        allowed and words.startswith((f"{own} is ", f"{own} are ")) and _is_made_of(words.removeprefix(own), allowed)
     )
-    return label if begins and not (is_longer or has_second or _is_reserved(sentence)) else None
+    return label if is_answer else None
 
 
-def _is_reserved(text: str) -> bool:
-    return bool(_REJECTION.search(text) or HEDGE.search(text) or "?" in text or re.search(r"(?i)\bif\b", text))
+def _is_made_of(text: str, words: set[str]) -> bool:
+    return bool(words) and prose.content_words(text) <= words and not re.search(r"(?i)\b(?:not|if|or)\b|n't", text)
 
 
 def _offers_another(sentence: str, other_label: re.Pattern[str]) -> bool:
@@ -86,4 +95,4 @@ def _offers_another(sentence: str, other_label: re.Pattern[str]) -> bool:
     if found is None or re.search(r"\b(?:incorrect|wrong|not)\b", sentence):
         return False
     before = sentence[: found.start()]
-    return len(before.split()) <= _LONGEST_LEAD_IN and bool(THEREFORE.match(before) or HEDGE.search(before))
+    return len(before.split()) <= _FEW_WORDS and bool(prose.THEREFORE.match(before) or prose.HEDGE.search(before))

@@ -36,12 +36,13 @@ from nemo_aligner.rewards.functions.reasoning_view import (
     mentions_tag,
 )
 from nemo_aligner.rewards.functions.signature import Signature
+from nemo_aligner.rewards.functions.single_tag import with_single_tag
 from nemo_aligner.rewards.texts import with_reasoning
 from nemo_aligner.rewards.traits import Traits
 
 _TEXT_IN_VIEW: dict[View, Callable[[str], str]] = {
     "answer": lambda response: response,
-    "full_with_tag": with_reasoning,
+    "full_with_tag": with_single_tag,
     "full_without_tag": functools.partial(with_reasoning, has_tag=False),
 }
 

@@ -78,7 +78,6 @@ class ModelJudge(Grader):
         rating = _RATING.fullmatch(text.splitlines()[-1].strip()) if text else None
         if rating is not None:
             return float(rating[1]) / 10
-        text = text or getattr(reply.message, "refusal", None) or ""
         raise NoRating(f"the judge's reply ends with no rating: {quoted(text[-100:])}" if text else "empty reply")
 
     @functools.cached_property

@@ -144,7 +144,7 @@ def judge_choice(reply: Reply, answer) -> float:
     reply = unwrapped(reply, " ".join(options.values()))
     matcher, offered = ChoiceMatcher(right, options, reply.said), offered_options(reply.record, reply.question)
     stated = stated_answers(reply.said, matcher.has_candidate)
-    chosen = stated_choice(reply.said, offered)
+    chosen = stated_choice(reply.said, offered, reply.question)
     if chosen is not None and not any(map(matcher.has_candidate, stated)):
         return float(reply.is_finished and chosen == right)
     if not stated:

@@ -69,7 +69,7 @@ JUDGES = {
     "in_parts": lambda request: reply([{"type": "text", "text": "Good.\n"}, {"type": "text", "text": "Rating: 8"}]),
     "cut_off": lambda request: reply("Rating: 1", "length"),
     "thinks": lambda request: reply(None, "length", reasoning_content="Hmm"),
-    "refuses": lambda request: reply(None, refusal="I can't."),
+    "refuses": lambda request: reply("OK") if "Say OK." in str(request) else reply(None, refusal="I can't."),
 }
 
 
@@ -145,7 +145,7 @@ def test_a_text_that_is_too_long_is_one_response(server):
         ("no_credit", "error", "exceeded your quota"),
         ("cut_off", "rejected", "raised NoRating: the judge's reply was truncated; raise max_tokens=1024"),
         ("thinks", "rejected", "truncated"),
-        ("refuses", "rejected", 'ends with no rating: "I can\'t."'),
+        ("refuses", "rejected", "the model refused: I can't."),
     ],
 )
 def test_without_a_rating(server, kind, verdict, reason):

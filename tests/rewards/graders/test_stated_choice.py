@@ -35,6 +35,12 @@ def accepted(question, response):
         (GASES, "B\n\nActually, many people assume it is oxygen.", ""),
         (GASES, "A. Oxygen makes up 21 %.\nB. Nitrogen makes up 78 %.\nSo it is nitrogen.", "B"),
         (GASES, "A. Oxygen is not it. The most common gas is nitrogen.", "B"),
+        (GASES, "A. Oxygen can be ruled out. That leaves nitrogen.", "B"),
+        (GASES, "A. Oxygen\nThis is wrong, as it comes second. The most common is nitrogen.", "B"),
+        (GASES, "The rarest of these is C. Argon. The most common is nitrogen.", "B"),
+        (GASES, "Option A is correct only in a lab. In air, it is nitrogen.", "B"),
+        (GASES, "A. Oxygen\n\nSorry, I meant nitrogen.", "B"),
+        (GASES, "A. Oxygen\n\nOr maybe nitrogen.", ""),
         (GASES, "It is A. Oxygen or B. Nitrogen.", ""),
     ],
 )
