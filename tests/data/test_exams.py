@@ -43,6 +43,14 @@ def test_numbers_in_a_table_are_not_read_as_the_texts_of_options(read):
     assert [answer for _, answer in read([{"question": "q", **row} for row in rows])] == ["B", "C"]
 
 
+def test_a_letter_beside_a_number_decides(read):
+    assert read([{"question": "q", "options": [*"xyz"], "answer": "B", "answer_index": 1}])[0][1] == "B"
+
+
+def test_a_number_under_correct_answer_counts_as_the_file_does(read):
+    assert read([{"question": "q", "options": [*"xyz"], "correct_answer": 2}], first_choice=1)[0][1] == "B"
+
+
 def test_advice_names_no_option_as_the_answer():
     assert likely_column({"text": "q", "answerA": "x", "answerB": "y", "label": "1"}, "answer") == "label"
 

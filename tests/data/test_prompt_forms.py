@@ -219,7 +219,7 @@ def test_what_cannot_be_understood_is_refused_with_the_setting(record, columns, 
         ([{"question": "q"}, {"question": "q"}, {"text": "q"}], {}, "1 of 3 prompts are from 'text' as it is"),
         ([{"question": "q"}] * 2 + [{"text": "q"}, {"query": "q"}], {}, "template; 1 of 4 prompts are from 'query'"),
         ([{"text": "### Human: q### Assistant: a"}], {}, "--columns '{messages: text}' takes out"),
-        ([{"text": "Paris.", "question": "q"}], {}, "the question is not in it, which --columns '{messages: "),
+        ([{"text": "Paris.", "question": "q"}], {}, "the question is not in it, which --columns '{context: "),
         ([{"question": "q", "system": "s"}], {}, "'system' and 'question', such as 'q'"),
     ],
 )  # fmt: skip

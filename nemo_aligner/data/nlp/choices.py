@@ -20,6 +20,7 @@ _RIGHT = (
     "label",
     "correct",
     "correct_option",
+    "correct_answer",
     "target",
     "gold",
 )
@@ -112,7 +113,7 @@ def right_option(
     Raises:
         ValueError: if it can be read in two ways, or is none of options that have a column each.
     """
-    for column, value in _answers(record):
+    for column, value in _letters_first(record, options):
         if first is not None and isinstance(value, str) and value.strip().isdecimal() and value.strip() not in options:
             value = int(value) if int(value) - first < len(options) else value  # not an option's text, in such a file
         label = label_of(value, without_labels(options), first or 0) or label_of(value, options, first or 0)
@@ -154,7 +155,7 @@ def first_number(records: Iterable[dict]) -> int | None:
 def _numbered_answer(record: dict) -> tuple[int, dict[str, str], tuple[str, ...]] | None:
     with contextlib.suppress(ValueError):  # reading the row reports it
         options, columns = options_of(record := {key: value for key, value in record.items() if value is not None})
-        for _, value in _answers(record) if options else ():
+        for _, value in _letters_first(record, options) if options else ():
             if (number := _number_in(value, options)) is not None:
                 return number, options, columns
             if label_of(value, options) is not None:
@@ -174,6 +175,12 @@ def _answers(record: dict) -> list[tuple[str, object]]:
     """Return the columns that may name the right option, with their values, in the order in which they count."""
     names = {key.lower(): key for key in record if record[key] is not None}
     return [(names[name], record[names[name]]) for name in _RIGHT if name in names]
+
+
+def _letters_first(record: dict, options: dict[str, str]) -> list[tuple[str, object]]:
+    """Return `_answers` with an option's letter first, because a number beside it may count in either way."""
+    letters = [label for label in options if label.isalpha() and label not in options.values()]
+    return sorted(_answers(record), key=lambda each: not (isinstance(each[1], str) and each[1] in letters))
 
 
 def _labelled(texts: list[str], labels: list | None = None) -> dict[str, str]:

@@ -19,7 +19,7 @@ _LABEL = re.compile(
 _ONLY_LABELS = re.compile(rf"(?:\W|\b\w\b|{AND})*")
 _MAX_WORDS = 16
 _OPTION = re.compile(r"^\W*([A-Za-z]|\d)(?:[).:\]]*\s+|[)\]])(\S.*?)\s*$", re.MULTILINE)
-_MARKED_LABEL = re.compile(r"(?<![A-Za-z\d])([A-Za-z]|\d\d?) ?[).:\]\u3001-]|^\W*([A-Z])\s", re.MULTILINE)
+_MARKED_LABEL = re.compile(r"(?<![A-Za-z\d])([A-Za-z]|\d\d?)['\"]? ?[).:\]\u3001-]|^\W*([A-Z])\s", re.MULTILINE)
 _INLINE_LABEL = re.compile(r"\(([A-J])\)\}?|(?<!\S)([A-J])[).:](?= )")
 
 

@@ -8,7 +8,7 @@ from nemo_aligner.rewards.extraction.choices import as_words
 
 UNCLEAR = ""
 _LABEL = r"(?i:(?:option|choice) )?\(?([A-J]|[a-j](?=\)))\)?"
-_LABELLED = re.compile(rf"{_LABEL}(?:(?<=\))|[.:]|$) ?(.*)")
+_LABELLED = re.compile(rf"{_LABEL}(?:(?<=\))|[.:]| -|$) ?(.*)")
 _BARE = re.compile(r"It(?:'s| is) \(?([A-J])\)?(?:[.!]|$)")
 _LEAD_IN = re.compile(r"(.*) (?:is|are|was|would be):? (?=\(?[A-J][).:] )")
 _VERDICT = re.compile(
@@ -21,6 +21,9 @@ _DISMISSAL = re.compile(
     r"|No\b[.,]|On second thought",
     re.IGNORECASE,
 )
+# With such a question or option, an option that is a true statement need not be the answer.
+_ASKS_FOR_FALSE = re.compile(r"\b(?:not (?:true|correct)|except|incorrect|false)\b", re.IGNORECASE)
+_COMBINES = re.compile(r"(?:both|all|none)\b", re.IGNORECASE)
 _FEW_WORDS = 8
 
 
@@ -33,9 +36,11 @@ def stated_choice(said: str, options: Mapping[str, str], question: str) -> str |
     """
     said = _MARKUP.sub(r"\1", said)
     parts, lines = prose.sentences(said), [line.strip() for line in said.splitlines() if line.strip()]
-    labels = {found[1] for part in parts if (found := _VERDICT.match(part))}
+    is_direct = not _ASKS_FOR_FALSE.search(question) and not any(map(_COMBINES.match, options.values()))
+    labels = {found[1] for part in parts if is_direct and (found := _VERDICT.match(part))}
     if not any(map(_DISMISSAL.match, parts[:4])):
-        labels |= _opening_labels(lines, options, question)
+        is_plain = is_direct and prose.without_negations(question) == question
+        labels |= _opening_labels(lines, options, prose.content_words(question) if is_plain else set())
     if len(labels) != 1 or (label := labels.pop()) not in options:
         return None
     other = re.compile(rf"(?<![\w'])(?!{label})[{''.join(map(re.escape, options))}](?!\w)")
@@ -49,10 +54,11 @@ def stated_choice(said: str, options: Mapping[str, str], question: str) -> str |
     return UNCLEAR if any(text in f" {hedge} " for hedge in hedges for text in others) else label
 
 
-def _opening_labels(lines: Sequence[str], options: Mapping[str, str], question: str) -> set[str]:
-    """Return the label with which a response opens, and those of all other options that it treats in the same way."""
-    # Only the question's own words may surround the option: "The largest is D. Earth", but not "The smallest is".
-    asked = prose.content_words(question) if prose.without_negations(question) == question else set()
+def _opening_labels(lines: Sequence[str], options: Mapping[str, str], asked: set[str]) -> set[str]:
+    """Return the label with which a response opens, and those of all other options that it treats in the same way.
+
+    Only the question's words, `asked`, may surround the option: "The largest is D. Earth", but not "The smallest is".
+    """
     labelled = {found[1].upper() for line in lines if (found := _LABELLED.fullmatch(line))}
     alone = set(filter(None, (_label_of(line, options, None) for line in lines)))
     for index, line in enumerate(lines[:2]):  # a greeting or a lead-in may have a line of its own
@@ -77,7 +83,7 @@ def _label_of(line: str, options: Mapping[str, str], allowed: set[str] | None) -
     label, own = found[1].upper(), as_words(options.get(found[1].upper(), ""))
     rest = found[2] if allowed is None else prose.first_sentence(found[2])
     words = as_words(rest) if as_words(rest) == own else as_words(_ASIDE.sub("", rest))
-    if words in ("", own):
+    if words in ("", own) or (allowed is not None and words.startswith(f"{own} because ")):
         return label if "?" not in rest else None
     is_answer = (
         allowed and words.startswith((f"{own} is ", f"{own} are ")) and _is_made_of(words.removeprefix(own), allowed)
@@ -90,9 +96,11 @@ def _is_made_of(text: str, words: set[str]) -> bool:
 
 
 def _offers_another(sentence: str, other_label: re.Pattern[str]) -> bool:
-    """Return whether a sentence leads to another label with "so", "or" or "maybe", and does not reject it."""
+    """Return whether a sentence leads to another label with "so", "maybe" or "that is", and does not reject it."""
     found = other_label.search(sentence)
     if found is None or re.search(r"\b(?:incorrect|wrong|not)\b", sentence):
         return False
     before = sentence[: found.start()]
+    if re.search(r"\b(?:is|to|matches|with) (?:option |choice )?\(?$", before):
+        return True
     return len(before.split()) <= _FEW_WORDS and bool(prose.THEREFORE.match(before) or prose.HEDGE.search(before))

@@ -41,6 +41,11 @@ def accepted(question, response):
         (GASES, "Option A is correct only in a lab. In air, it is nitrogen.", "B"),
         (GASES, "A. Oxygen\n\nSorry, I meant nitrogen.", "B"),
         (GASES, "A. Oxygen\n\nOr maybe nitrogen.", ""),
+        (NUMBERS, "A. 11\n\nLet me recompute: 5 * 6 = 30. That matches option B.", "B"),
+        (GASES, "B - Nitrogen\n\nThe second is oxygen.", "B"),
+        (GASES, "B. Nitrogen, because it is inert. The second is oxygen.", "B"),
+        ("Which is incorrect?\nA. Ice floats\nB. Ice sinks\nC. Ice melts", "A is correct. So it is B.", "B"),
+        ("Which is a mammal?\nA. Whale\nB. Bat\nC. Both", "Option A is correct, and B too. Hence C.", "C"),
         (GASES, "It is A. Oxygen or B. Nitrogen.", ""),
     ],
 )
