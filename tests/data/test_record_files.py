@@ -286,6 +286,7 @@ BROKEN = [
     (b'[{"text": "a"},\n "b"]', "record 2: a str, not an object"),
     (b'[{"text": "a"},\n {"text" "b"}]', "line 2: not valid JSON (Expecting ':' delimiter, column 10)"),
     (b'[{"text": "a"}', "line 1: not valid JSON (Expecting ',' delimiter"),
+    (b'[{"text": "a"},\n]', "comma"),
     (b"", "the prompt file holds no records"),
     (b"\n \n", "the prompt file holds no records"),
 ]

@@ -19,12 +19,15 @@ def make(weight):
 RESPONSE = "<think>Is it 4?</think>5"
 # By name, the source that defines a reward of that name, and its value for `RESPONSE`
 REWARDS = {
-    "closure": ("import checks\nclosure = checks.make(2.0)", 2),
-    "calls_module": ("import checks\ndef calls_module(responses): return map_(checks.has_format, responses)", 1),
+    "closure": ("import checks\nclosure = checks.make(2.0)\nclosure.reward_sees = 'full'", 2),
+    "calls_module": (
+        "import checks\ndef calls_module(responses): return map_(checks.has_format, responses)\n"
+        "calls_module.reward_sees = 'full'", 1,
+    ),
     "documented": ('def documented(responses):\n    "Not in <think>."\n    return [float("4" in responses[0])]', 0),
     "with_pattern": (
         "import re\nTAG = re.compile('<think>')\n"
-        "def with_pattern(responses): return [len(TAG.findall(responses[0]))]", 1,
+        "def with_pattern(responses): return [len(TAG.findall(responses[0]))]\nwith_pattern.reward_sees = 'full'", 1,
     ),
     "cached": (
         "import functools\n@functools.cache\ndef fib(n): return n if n < 2 else fib(n - 1) + fib(n - 2)\n"

@@ -52,6 +52,7 @@ def test_scoring_rows_and_the_traceback_of_a_reward():
     def inverse(responses):
         return [1 / int(each) for each in responses]
 
+    inverse.reward_sees = "answer"  # other modules of this package mention reasoning tags
     rows = [{"prompt": "a", "response": "004"}, {"prompt": "b", "response": "2"}]
     table = nemo_aligner.score(rows, reward=inverse).table
     assert table[["response", "reward"]].values.tolist() == [["004", 0.25], ["2", 0.5]]
@@ -106,6 +107,8 @@ def test_a_finished_run_accepts_a_moved_function_and_rejects_a_changed_one(tiny_
 @pytest.mark.slow
 def test_a_rewards_own_process_and_output_do_not_affect_the_call(monkeypatch, capsys):
     class WithServer:
+        reward_sees = "answer"
+
         def __init__(self):
             print("error: pass --lora")
             Path("server").write_text(str(subprocess.Popen(["sleep", "300"], start_new_session=True).pid))

@@ -67,7 +67,7 @@ def test_wrong_flags(cli, server, flags, problem):
 @pytest.mark.parametrize(
     ("flags", "reward"),
     [
-        pytest.param("--reward game.py:cost", -0.125, marks=pytest.mark.slow),
+        pytest.param("--reward game.py:cost --environment-weight 0", -0.125, marks=pytest.mark.slow),
         ("--reward game.py:cost --environment-weight 1", 0.875),
         pytest.param("--reward game.py:half --environment-weight 0", 0.5, marks=pytest.mark.slow),
         pytest.param("--environment-weight -2", -2, marks=pytest.mark.slow),

@@ -37,7 +37,9 @@ def read_document(content: Content) -> JsonLines:
             values.append(value)
             end = _BLANKS.match(text, end).end()
     except json.JSONDecodeError as error:
-        raise ValueError(f"line {error.lineno}: not valid JSON ({error.msg}, column {error.colno})") from None
+        is_trailing = text[: error.pos].rstrip().endswith(",") and text[error.pos : error.pos + 1] in ("]", "}")
+        fix = "; remove the comma after the last item" * is_trailing
+        raise ValueError(f"line {error.lineno}: not valid JSON ({error.msg}, column {error.colno}){fix}") from None
     except RecursionError:
         raise ValueError(TOO_DEEP) from None
     if len(values) == 1:

@@ -19,6 +19,7 @@ Sees = Literal["auto", "answer", "full", "full_with_tag", "full_without_tag"]
 UNDECIDED = ("auto", None)
 DECLARATIONS = get_args(Sees)[1:]
 
+_LIBRARY = Path(__file__).resolve().parents[2]
 _TAG = re.compile(r"</?think\b|\bthink\\?>|\bTHINK\\*\]")
 
 
@@ -96,7 +97,8 @@ def _strings_of(source: Source, function: Callable) -> Iterator[str]:
         files = set() if inner.__module__ == "__main__" else files | own_file
         files.update(files_of_pickle(source))
     for file in filter(Path.is_file, files | {Path(each.__code__.co_filename) for each in imported}):
-        yield from _strings_in(file.read_bytes())
+        if not file.is_relative_to(_LIBRARY):  # which is among the user's modules in a clone
+            yield from _strings_in(file.read_bytes())
 
 
 def _strings_in(code: bytes) -> list[str]:
