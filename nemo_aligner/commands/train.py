@@ -193,7 +193,7 @@ def _hand_over(folder: RunFolder, stored: StoredRun, draft: Draft, base: Path) -
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
-        is_folder = place.suffix != ".nemo"
+        is_folder = is_folder_output(place)
         if is_folder:
             trained = load_checkpoint_model_config(str(folder.archive))
             mention_precision(place, trained, settings.model.rs.rounding)

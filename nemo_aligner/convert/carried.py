@@ -1,4 +1,4 @@
-"""The prompt and the stop strings that a run's flags gave its model. Imports neither torch nor NeMo."""
+"""Finds the prompt and the stop strings that a run's flags gave its model. Imports neither torch nor NeMo."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -26,7 +26,7 @@ _OF_PROMPT = ("system_prompt", "chat_template_kwargs", "response_format", "colum
 
 @dataclass(frozen=True)
 class Carried:
-    """What a trained model carries into its exports, and into the commands that name it.
+    """Holds the prompt and stop strings that a trained model brings to its exports and to commands that name it.
 
     Attributes:
         prompt: the parts that a chat template can add.

@@ -153,9 +153,13 @@ def rollout_table(paths: Iterable[Path], reward_columns: Collection[str] = ()) -
 
 def texts_of(rollouts: pd.DataFrame) -> Iterator[tuple[str, str, dict, list[dict]]]:
     """Prompt and response of each, what else the prompt's line in its file said, and an episode's messages."""
-    for line in lines_of(rollouts):
-        # earlier versions did not log the record
-        yield line["prompt"], line["response"], line.get("record", {}), line.get("messages", [])
+    return map(texts_in, lines_of(rollouts))
+
+
+def texts_in(line: Mapping) -> tuple[str, str, dict, list[dict]]:
+    """Return the prompt, the response, the prompt's record and an episode's messages in a rollout's line."""
+    # earlier versions did not log the record
+    return line["prompt"], line["response"], line.get("record", {}), line.get("messages", [])
 
 
 def lines_of(rollouts: pd.DataFrame) -> Iterator[dict]:

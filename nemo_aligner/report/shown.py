@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from nemo_aligner.report.chats import in_words, messages_of
-from nemo_aligner.report.run_files import lines_of, texts_of
+from nemo_aligner.report.run_files import lines_of, texts_in
 
 MEASURED_PROMPTS, NUM_CHANGED = 100, 25
 NUM_STEPS, PROMPTS_OF_A_STEP, NUM_EXTREMES, NUM_UNSOLVED, NUM_RESPONSES = 8, 16, 10, 25, 16
@@ -42,8 +42,9 @@ def shown_prompts(
     """
     rollouts = [_measured(measured, place), _of_training(given, is_given=True), _of_training(sampled)]
     rollouts = pd.concat(rollouts, ignore_index=True)
-    texts, rollouts["text"], rollouts["record"], rollouts["turns"] = zip(*texts_of(rollouts), strict=True)
-    rollouts["of_reward"] = list(map(_values_of_reward, lines_of(rollouts)))
+    lines = list(lines_of(rollouts))
+    texts, rollouts["text"], rollouts["record"], rollouts["turns"] = zip(*map(texts_in, lines), strict=True)
+    rollouts["of_reward"] = list(map(_values_of_reward, lines))
     chats = {text: messages_of(text) for text in set(texts)}
     before, after = _frame([*chats]) if all(chat == [("", text)] for text, chat in chats.items()) else ("", "")
     rollouts["messages"] = [chats[text] for text in texts]

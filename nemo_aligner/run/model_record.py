@@ -7,6 +7,7 @@ from typing import Any
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.chat.shared_prompt import TRAINED_PROMPT
 from nemo_aligner.convert.carried import stop_strings_of
+from nemo_aligner.convert.export.options import is_folder_output
 from nemo_aligner.convert.export.sampling import suggested_sampling
 from nemo_aligner.monitoring.held_out_watch import Validation
 from nemo_aligner.report.best_step import shares_of_gain
@@ -22,7 +23,7 @@ def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:
     """
     arguments = {"max_new_tokens": cfg.rs.length_params.max_length, **suggested_sampling(cfg)}
     arguments |= {"stop_strings": strings} if (strings := stop_strings_of(cfg)) else {}
-    folder = None if output is None or output.suffix == ".nemo" else str(output.absolute())
+    folder = str(output.absolute()) if output and is_folder_output(output) else None
     Usage(cfg.get(TRAINED_PROMPT), folder, arguments).save(log_dir)
 
 

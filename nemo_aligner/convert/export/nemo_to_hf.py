@@ -101,8 +101,9 @@ def export(
             tokenizer = _write_tokenizer(Path(tokenizer_path), cfg, folder)
         config = hf_config(cfg, family, tokenizer)
         original = _original_files(archive, cfg, tokenizer_path)
-        dtype = _published_dtype(original, cfg) if precision is None else PRECISIONS[precision]
-        config.dtype = _published_dtype(original, cfg) if keeps_published_dtype else dtype
+        published = _published_dtype(original, cfg)
+        dtype = published if precision is None else PRECISIONS[precision]
+        config.dtype = published if keeps_published_dtype else dtype
         generation_config = OmegaConf.to_container(cfg.get("hf_generation_config") or OmegaConf.create())
         padding = {}
         if tokenizer.pad_token is None:

@@ -227,15 +227,16 @@ def answer_text(message: dict) -> str:
 
 def with_its_options(reading: Reading, record: dict, first_choice: int | None) -> Reading:
     """Return the reading of a question that is a text under `messages`, with the options that the row has for it."""
-    known = {key: value for key, value in record.items() if value is not None}
-    if reading.columns != ("messages",) or not isinstance(known["messages"], str) or is_chat_in_json(known["messages"]):
+    question = record.get("messages")
+    if reading.columns != ("messages",) or not isinstance(question, str) or is_chat_in_json(question):
         return reading
+    known = {key: value for key, value in record.items() if value is not None}
     try:
         options, columns = options_of(known)
         right = right_option(known, options, columns, first_choice) if options else None
     except ValueError:  # they are not options, and naming the question alone is the advice for that
         return reading
-    chat = as_chat(with_options(known["messages"], options)) if options else reading.prompt
+    chat = as_chat(with_options(question, options)) if options else reading.prompt
     answer, column = right or (reading.answer, reading.answer_column)
     return replace(reading, prompt=chat, columns=("messages", *columns), answer=answer, answer_column=column)
 
