@@ -1,6 +1,6 @@
 """Metadata of the package. The distribution is `megatron-rs-aligner`; the import package is `nemo_aligner`."""
 
-MAJOR, MINOR, PATCH, PRE_RELEASE = 0, 15, 0, ""
+MAJOR, MINOR, PATCH, PRE_RELEASE = 0, 16, 0, ""
 
 __shortversion__ = f"{MAJOR}.{MINOR}.{PATCH}"
 __version__ = __shortversion__ + PRE_RELEASE

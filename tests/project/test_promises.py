@@ -17,7 +17,7 @@ from nemo_aligner.commands.main import app
 from nemo_aligner.common.settings import leaves
 
 REPOSITORY = Path(__file__).parents[2]
-LAST_RELEASE = "e0bc5b83"
+LAST_RELEASE = "b6e6aa8a"
 DOCS = ("README.md", "docs", "examples", "configs")
 # The references name the methods and attributes of these classes without the class.
 DESCRIBED = (

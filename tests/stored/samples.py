@@ -1,8 +1,9 @@
 """One sample of stored work for each format version, as that release left it. `record.py` makes a new one.
 
-A sample has up to three working directories. `runs/` has runs of the Hydra script (`settings.json`) and of the command
+A sample has up to four working directories. `runs/` has runs of the Hydra script (`settings.json`) and of the command
 (`commands.json`), and the `exported` weights of the `finished` one. `jobs/` has the interrupted commands of
-`jobs.json`, and `python/` the interrupted run of `script.py`.
+`jobs.json`, and `python/` the interrupted run of `script.py`. `loops/` has the state dicts of the own loops in
+`loops.json`, with the losses that followed.
 """
 
 import json
@@ -11,7 +12,7 @@ import tarfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-NEWEST = "0.14.0"
+NEWEST = "0.15.0"
 
 
 def unpack(version: str, folder: Path) -> Path:

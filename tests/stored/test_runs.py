@@ -53,27 +53,30 @@ def assert_continues(run, finishing):
 
 @pytest.mark.parametrize(
     "case",
-    slow_except(["0.1.0 adapters", "0.2.0 in_the_middle", "0.5.0 adapters", "0.14.0 adapters"], "0.1.0 adapters"),
+    slow_except(
+        ["0.1.0 adapters", "0.2.0 in_the_middle", "0.5.0 adapters", "0.14.0 adapters", f"{NEWEST} adapters"],
+        "0.1.0 adapters",
+    ),
 )
 def test_a_run_of_the_script_continues(tmp_path, case):
     version, name = case.split()
     folder = unpack(version, tmp_path) / "runs"
     arguments = [*json.loads((folder / "settings.json").read_text())[name], f"exp_manager.explicit_log_dir={name}"]
     output = assert_continues(folder / name, lambda: finish(SCRIPT, arguments, folder))
-    assert (OTHER_RULES in output) == (version != NEWEST)
+    assert (OTHER_RULES in output) == (version not in ("0.14.0", NEWEST))
 
 
-@pytest.mark.parametrize("version", slow_except(["0.4.0", NEWEST], NEWEST))
+@pytest.mark.parametrize("version", slow_except(["0.4.0", "0.14.0", NEWEST], NEWEST))
 def test_a_run_with_an_environment_continues(tmp_path, version):
     folder = unpack(version, tmp_path) / "jobs"
     arguments = json.loads((folder / "jobs.json").read_text())["train_episodes"]
     output = assert_continues(folder / "episodes", lambda: finish(COMMAND, arguments, folder))
-    assert ("scored again" in output) == (version != NEWEST)
+    assert ("scored again" in output) == (version == "0.4.0")
 
 
 @pytest.mark.slow
 def test_a_run_from_python_continues_with_its_call_on_a_later_python(tmp_path):
-    folder = unpack(NEWEST, tmp_path) / "python"  # its pickles have the bytecode of Python 3.11
+    folder = unpack("0.14.0", tmp_path) / "python"  # its pickles have the bytecode of Python 3.11
     done = run_forked([sys.executable, COMMAND, "train", "--config", "run.yaml"], environment(), folder)
     assert done.returncode == 2 and "give it from Python again" in " ".join(done.stderr.split())
     before = rollouts(folder / "run", "train")
@@ -99,7 +102,7 @@ def test_a_finished_run_of_the_command_opens_and_trains_further(tmp_path, versio
     assert OTHER_RULES not in finish(COMMAND, [*arguments, "trainer.rs.max_steps=3"], folder)
 
 
-@pytest.mark.parametrize("version", slow_except(["0.1.0", "0.8.0", NEWEST], "0.1.0"))
+@pytest.mark.parametrize("version", slow_except(["0.1.0", "0.8.0", "0.14.0", NEWEST], "0.1.0"))
 def test_a_finished_run_is_exported_reported_and_evaluated(tmp_path, monkeypatch, version):
     monkeypatch.chdir(unpack(version, tmp_path) / "runs")
     trained = "finished/checkpoints/megatron_gpt_rs_actor.nemo"

@@ -1,0 +1,32 @@
+"""The state dicts and adapters that a script's own loop saved with an earlier release still load; see `samples.py`."""
+
+import json
+
+import pytest
+import torch
+
+from nemo_aligner import load_policy
+from tests.stored.samples import unpack
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return unpack("0.15.0", tmp_path_factory.mktemp("sample")) / "loops"
+
+
+@pytest.mark.parametrize("name", ["float32", "bf16", "distributed", "adapters"])
+def test_a_loop_continues_with_the_same_losses(folder, name):
+    loop = json.loads((folder / "loops.json").read_text())[name]
+    policy = load_policy(folder / "tiny.nemo", "trainer.precision=32", *loop["settings"])
+    weights, state = torch.load(folder / f"{name}.pt")
+    policy.load_state_dict(weights)
+    policy.get_optimizer().load_state_dict(state)
+    losses = [policy.learn(["the sun?"], ["the moon"]) for _ in range(3)]
+    assert losses == pytest.approx(loop["losses"], rel=1e-5 if name == "float32" else 2**-8)
+
+
+def test_adapters_without_a_sample_of_their_base_model_load(folder):
+    policy = load_policy(folder / "tiny.nemo", "trainer.precision=bf16")
+    policy.load_adapters(folder / "adapters.nemo")
+    weights, _ = torch.load(folder / "adapters.pt")
+    assert all(torch.equal(weight.cpu(), weights[name]) for name, weight in policy.state_dict().items())
