@@ -87,6 +87,7 @@ with open("loops.json", "w") as file:
 REWARDS = """
 import os
 import signal
+import time
 from pathlib import Path
 
 calls = []
@@ -95,6 +96,7 @@ calls = []
 def length(responses):
     calls.append(len(responses))
     if str(len(calls)) == os.environ.get("STOP_AT_CALL"):
+        time.sleep(2)  # until the earlier rewards are saved
         os.kill(int(Path("pid").read_text()), signal.SIGTERM)
     return [float(len(response)) for response in responses]
 """
