@@ -176,10 +176,10 @@ docs: $(INSTALLED)-docs
 GPU_PYTHON ?= $(if $(wildcard $(INSTALLED)),$(BIN)/python,python)
 GPU_INSTALLED := $(if $(filter $(BIN)/python,$(GPU_PYTHON)),$(INSTALLED)-test)
 
-# Tests are handed out one by one, in the order of tests/gpu/conftest.py.
+# Tests are handed out one by one, in the order of tests/gpu/conftest.py. CI checks the devices of those in the list.
 test-gpu: $(GPU_INSTALLED)
 	OMP_NUM_THREADS=1 $(GPU_PYTHON) -m pytest -v -ra -n logical --maxprocesses 12 --maxschedchunk 1 \
-		tests/gpu tests/models/test_rs_actor.py $(ARGS)
+		tests/gpu @tests/models/on_any_device.txt $(ARGS)
 
 # The GPU tests, the README's command and the benchmarks, with their records in runs/gpu-sequence.
 gpu-sequence: $(GPU_INSTALLED)

@@ -18,6 +18,10 @@ class CommandFailed(ConfigError):
     exit_code = 1
 
 
+class NotFinite(CommandFailed, FloatingPointError):
+    """Gradients or weights are NaN or infinite. Raised on every rank."""
+
+
 class OutputDisplaced(ConfigError):
     """The work is finished, but its output is at another path, because the one asked for was taken."""
 

@@ -45,7 +45,7 @@ class Evaluator:
 
     def _verdicts(self, n: int, use_greedy: bool) -> np.ndarray:
         """float64 [problems, n]."""
-        groups = self._policy.sample(self._problems, n, max_length=task.MAX_LENGTH, use_greedy=use_greedy)
+        groups = self._policy.sample(self._problems, n, max_length=task.MAX_LENGTH, use_greedy=use_greedy, seed=0)
         rows = []
         for group, problem in zip(groups, self._problems, strict=True):
             ids = [each.response.tolist() for each in group]

@@ -42,7 +42,7 @@ def sample(folder: str, jobs: list[Job]) -> list[tuple[float, list]]:
 
     def respond(job: Job) -> list[list[int]]:
         prompts = [Prompt(torch.tensor(tokens), index) for index, tokens in enumerate(job.prompts)]
-        with policy.sampling(NUM_NEW_TOKENS, 0, None, {"use_greedy": True}):
+        with policy.sampler.sampling({"max_length": NUM_NEW_TOKENS, "params": {"use_greedy": True}}):
             (rollouts,) = policy.roll_out([prompts], 1)
         return [each.response.tolist() for each in rollouts]
 
@@ -54,18 +54,18 @@ def train(folder: str, jobs: list[Job]) -> list[tuple[float, float]]:
 
     from nemo_aligner import load_policy
     from nemo_aligner.data.rollout import Prompt, Rollout, RolloutBatch
-    from nemo_aligner.optim.gradients import configure_batch_sizes
+    from nemo_aligner.optim.learner import configure_batch_sizes
     from nemo_aligner.optim.step import optimizer_step
 
     policy = load_policy(folder, f"model.optim.lr={prefix_peers.LEARNING_RATE}")
-    policy.configure_optimizers()
+    optimizer = policy.get_optimizer()
     policy.prepare_for_training()
     configure_batch_sizes(mbs=1, gbs=NUM_QUESTIONS)
 
     def step(job: Job) -> float:
         prompts = (Prompt(torch.tensor(tokens), index) for index, tokens in enumerate(job.prompts))
         batch = RolloutBatch([Rollout(each, torch.tensor(job.answer), is_end=True) for each in prompts], job.answer[-1])
-        return optimizer_step(policy, policy._optimizer, batch, 1.0)[0]
+        return optimizer_step(policy, optimizer, batch, 1.0)[0]
 
     return [shortest_time(step, job) for job in jobs]
 

@@ -47,7 +47,7 @@ def step_times(policy, batch_size: int) -> tuple[float, float]:
     with (
         mock.patch.object(MicroBatch, "_step", timed_step),
         mock.patch.object(reordered_weights, "_COST", 0),
-        policy.sampling(NUM_STEPS, 0, None, {}),
+        policy.sampler.sampling({"max_length": NUM_STEPS}),
     ):
         list(policy.roll_out([prompts], 1))
     return statistics.median(seconds[::2]), statistics.median(seconds[1::2])

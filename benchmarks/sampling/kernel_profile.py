@@ -29,7 +29,7 @@ NUM_SAMPLES, NUM_SHOWN = 4, 14
 def sample(policy: Any, prompts: list[str], max_length: int) -> tuple[int, float]:
     """The number of sampled tokens, and the seconds."""
     start = time.perf_counter()
-    groups = list(policy.sample(prompts, NUM_SAMPLES, max_length=max_length))
+    groups = list(policy.sample(prompts, NUM_SAMPLES, max_length=max_length, seed=0))
     return sum(len(each.response) for group in groups for each in group), time.perf_counter() - start
 
 

@@ -77,7 +77,7 @@ def host_time(actor: Any) -> None:
 
 def seconds_of_phases(actor: Any, device: Device, rates: dict[Prompt, float], wanted: int, most: int) -> list[float]:
     """Each phase's simulated time."""
-    actor._rollout_generator._engine, times = None, []
+    actor.sampler.generator._engine, times = None, []
     with simulated_gpu(device, actor.tokenizer.eos_id, text_ids(actor)):
         for phase in range(NUM_PHASES):
             actor.seed_sampling(phase)

@@ -102,7 +102,7 @@ def simulate_phase(
             device.clock_s = max(device.clock_s, due[0][0])
         while due and due[0][0] <= device.clock_s:
             rollout = heapq.heappop(due)[2]
-            number = actor._random_streams.draw([(rollout.prompt.index, rollout.number)], 3)[0, 2]
+            number = actor.sampler.request().random_numbers([(rollout.prompt.index, rollout.number)])[0, 2]
             rollout.reward = float(number < pass_rates[rollout.prompt])
             scored[rollout.prompt].append(rollout)
             if not stream.is_done:

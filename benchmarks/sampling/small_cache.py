@@ -68,7 +68,7 @@ def on_cpu(model: str) -> None:
         prompts = [f"What is the square of {100 + row}? Answer with one number." for row in range(num_prompts)]
         policy.seed_sampling(0)
         start = time.perf_counter()
-        policy.respond(prompts, n=n, max_length=max_length)
+        policy.respond(prompts, n=n, max_length=max_length, seed=0)
         return time.perf_counter() - start
 
     for sizes in ((64, 1, 4), (8, 8, 24)):

@@ -20,7 +20,6 @@ import psutil
 import torch
 
 from benchmarks.support.gpt_1b import build_actor
-from nemo_aligner.optim.gradients import optimizer_of
 from nemo_aligner.testing.tiny_models import save_tokenizer
 
 REPEATS = 5
@@ -93,9 +92,9 @@ def main() -> None:
         actor, _ = build_actor(save_tokenizer(Path(folder)), optimizer=optimizer)
         build_s = time.perf_counter() - start
     start = time.perf_counter()
-    host_bytes = sum(copy.result().numel() for copy in actor._adam_state.copies._host._copies.values())
+    host_bytes = sum(copy.result().numel() for copy in actor.learner.placement.copies._host._copies.values())
     pinning_rest_s = time.perf_counter() - start
-    tensors = list(optimizer_of(actor).state_tensors())
+    tensors = list(actor.learner.kind.state_tensors())
     num_bytes = sum(t.numel() * t.element_size() for t in tensors)
     for t in tensors:  # any values but zeros
         t.view(torch.uint8).random_(1, 120)
@@ -116,7 +115,7 @@ def main() -> None:
     actor.onload_adam_states()
     is_equal = all(
         torch.equal(t.view(torch.uint8).sum(dtype=torch.int64), checksum)
-        for t, checksum in zip(optimizer_of(actor).state_tensors(), checksums, strict=True)
+        for t, checksum in zip(actor.learner.kind.state_tensors(), checksums, strict=True)
     )
     plain_outs, plain_backs = plain_copy(tensors)
 

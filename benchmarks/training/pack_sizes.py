@@ -53,14 +53,14 @@ def main() -> None:
 
     class CyclingTrainer(RSTrainer):
         def fit(self) -> None:
-            self.planned = self.model._packed_passes.settings.max_tokens_per_pack
+            self.planned = self.model.packed_passes.settings.max_tokens_per_pack
             wait_for_turn()
             print(f"{hardware()}\nplanned: {self.planned}; the first step warms up", flush=True)
             self.ended_at = clock()
             super().fit()
 
         def run_training(self, dataloader_iter: Iterable[Mapping]) -> tuple[float, dict]:
-            passes, name = self.model._packed_passes, args.sizes[self.step]
+            passes, name = self.model.packed_passes, args.sizes[self.step]
             size = int(name) if name.isdigit() else {"null": None, "planned": self.planned}[name]
             passes.settings = dataclasses.replace(passes.settings, max_tokens_per_pack=size)
             passes._backoff.num_halvings, start = 0, clock()

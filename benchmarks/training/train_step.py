@@ -48,7 +48,7 @@ from nemo_aligner.algorithms.optimizer_batches import optimizer_batches
 from nemo_aligner.common import device
 from nemo_aligner.compat import cpu
 from nemo_aligner.data.rollout import Prompt, Rollout, RolloutBatch
-from nemo_aligner.optim.gradients import clip_gradients, optimizer_of
+from nemo_aligner.optim.gradients import clip_gradients
 from nemo_aligner.testing.tiny_models import save_tokenizer
 
 LARGE_VOCABULARY = 128_256
@@ -184,7 +184,7 @@ def release(actor) -> None:
     gradients = [getattr(p, name, None) for p in tensors for name in ("grad", "main_grad")]
     tensors += [gradient for gradient in gradients if gradient is not None]
     if actor.with_distributed_adam:
-        tensors += optimizer_of(actor).state_tensors()
+        tensors += actor.learner.kind.state_tensors()
     for tensor in tensors:
         if tensor.is_cuda:
             tensor.untyped_storage().resize_(0)

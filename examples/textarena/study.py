@@ -118,7 +118,7 @@ def measure(run: Path, test: list[int], arguments: list) -> dict[str, float]:
 
 
 def play(run: Path, boards: list[int], result: Path) -> None:
-    policy, limits = load_policy(archive(run)), {"max_length": 4, "max_turns": MAX_TURNS}
+    policy, limits = load_policy(archive(run)), {"max_length": 4, "max_turns": MAX_TURNS, "seed": 0}
     groups = policy.sample([prompt(seed) for seed in boards], NUM_TEST_SAMPLES, environment=ENVIRONMENT, **limits)
     scores = [rollout.episode.environment.final_reward for group in groups for rollout in group]
     result.write_text(json.dumps({"won": scores.count(1.0) / len(scores), "score": statistics.mean(scores)}))

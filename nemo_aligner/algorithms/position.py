@@ -34,6 +34,7 @@ class Position:
         rs_optimization_step: optimizer steps done, including those skipped because there was nothing to train on.
         consumed_samples: prompts consumed by the whole job.
         is_untrained: no step of the run has changed a weight, as far as its checkpoint shows.
+        num_skipped_updates: optimizer steps since this start whose gradient was not finite.
         is_limited_by_time: whether `max_steps` is an estimate of the steps that fit in `trainer.rs.max_minutes`.
     """
 
@@ -42,6 +43,7 @@ class Position:
         self.num_sft_steps = num_sft_steps
         self.step = self.rs_optimization_step = self.consumed_samples = 0
         self.is_untrained = True
+        self.num_skipped_updates = 0
         self._num_steps_before = 0  # prompts consumed, in steps of the present size, minus `step`
         self.is_time_up = self._is_warm_up_cut_short = self.is_limited_by_time = False
         self.num_prompts_per_step = train_dataloader.batch_sampler.global_batch_size

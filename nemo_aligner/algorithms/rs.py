@@ -425,6 +425,7 @@ class RSTrainer(Position):
         with self.timer("load_state"):
             self.model.prepare_for_training()
         trained_rows: list[int] = []
+        num_skipped_before = self.num_skipped_updates
         for batch in dataloader_iter:
             loss, metrics = self._update(batch, trained_rows)
             self._advance_save()
@@ -433,7 +434,8 @@ class RSTrainer(Position):
         if any(trained_rows) or not self._step_state.is_in_fit:  # otherwise `SelectionWatch` names the cause
             name = step_name(self.step + 1, self.num_sft_steps)
             warn_of_empty_batches(name, trained_rows, self.cfg.model_gbs, self.acceptance is not None)
-        self.has_updated = self.has_updated or any(trained_rows)
+        num_updates = sum(map(bool, trained_rows)) - (self.num_skipped_updates - num_skipped_before)
+        self.has_updated = self.has_updated or num_updates > 0
         self.is_untrained &= not self.has_updated
         with self.timer("optimizer"):
             self.model.finish_training()
@@ -453,6 +455,8 @@ class RSTrainer(Position):
             lr = self.optimizer.param_groups[0]["lr"]
             if trained_rows[-1] > 0:
                 loss, metrics, grad_norm = optimizer_step(self.model, self.optimizer, batch, max_norm, self.timer)
+        if grad_norm is not None and math.isnan(grad_norm):
+            self.num_skipped_updates += 1
         metrics = {**metrics, "lr": lr, "optim_step": self.rs_optimization_step}
         # the weights were still those that sampled the rollouts, and the loss is the mean over tokens
         if len(trained_rows) == 1 and RSSettings.view(self.model.cfg.rs).loss_normalization != "micro_batch":

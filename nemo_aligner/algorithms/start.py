@@ -49,7 +49,7 @@ class Start:
             self.recovery.saving_on_early_end(position, self.callback, self.save, self.model.finish_inference),
         ):
             position.run_timer.start_time()
-            if getattr(self.model, "has_time_limit_per_run", False):
+            if self.model.has_time_limit_per_run:
                 position.run_timer.count_from_process_start()
             yield
 
@@ -61,6 +61,7 @@ class Start:
         archive. If its reward has changed, it validates and ranks its current model, with which later ones compare.
         """
         position, step, loop = self.position, self.position.step, self.position.loop_settings
+        self.model.seed_step(step)  # for a validation before the first step
         is_validation_pending = step > 0 and any(self.recovery.unscored.is_pending(x, step) for x in VALIDATIONS)
         self.monitor.resume(step, repeats_validation=step == 0 or is_validation_pending)
         has_stopped = not is_validation_pending and self.validator.stop_if_good()
@@ -97,6 +98,8 @@ class Start:
         position, limit = self.position, self.position.loop_settings.max_idle_steps
         if limit and position.is_untrained and position.step >= min(limit, position.max_steps):
             cause = self.monitor.selection.cause or "no token was in the loss"
+            if position.num_skipped_updates:
+                cause = "the gradients were NaN or infinite; check the loss"
             raise CommandFailed(f"{counted(position.step, 'step')} trained on nothing, so there is no model: {cause}")
 
     def max_tokens_left(self, num_per_prompt: int, num_per_validation: int) -> int:

@@ -18,7 +18,7 @@ from nemo_aligner.distributed.agreement import fail_on_all_ranks, is_replica_sou
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import OutOfMemoryOnAllRanks
 from nemo_aligner.distributed.termination import StopRequested
-from nemo_aligner.errors import ConfigError, PromptError, RewardError, one_line
+from nemo_aligner.errors import ConfigError, NotFinite, PromptError, RewardError, one_line
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.sampling.journal import Journal, Key
@@ -26,7 +26,7 @@ from nemo_aligner.sampling.pt_rollouts import read_pt_rollouts
 from nemo_aligner.sampling.saved_rollout import SavedRollout, token_line
 
 # What ends a run, on all ranks at the same point.
-ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested, OutOfMemoryOnAllRanks)
+ENDS_OF_A_RUN = (RewardError, PromptError, StopRequested, OutOfMemoryOnAllRanks, NotFinite)
 
 
 class UnscoredRollouts:

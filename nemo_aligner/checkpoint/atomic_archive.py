@@ -40,11 +40,9 @@ def writing_atomically(path: Path, model: Any) -> Iterator[Path]:
             if is_first_rank:  # a checkpoint may be removed once the archive has its place
                 with (folder / path.name).open("rb") as file:
                     os.fsync(file.fileno())
-    except OSError:
+        if is_first_rank:
+            (folder / path.name).replace(path)
+    finally:
         if is_first_rank:
             shutil.rmtree(folder, ignore_errors=True)
-        raise
-    if is_first_rank:
-        (folder / path.name).replace(path)
-        shutil.rmtree(folder)
     torch.distributed.barrier()

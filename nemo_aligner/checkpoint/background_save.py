@@ -33,7 +33,7 @@ from nemo_aligner.checkpoint.room import stored_bytes
 from nemo_aligner.common.tensors import round_up
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
 from nemo_aligner.distributed.collectives import over_ranks
-from nemo_aligner.optim.gradients import optimizer_of
+from nemo_aligner.optim.gradients import learner_of
 from nemo_aligner.optim.host_buffer import ALIGNMENT, HostMemory, host_memory, is_pinned_copy
 from nemo_aligner.optim.offload import OptimizerOffload
 
@@ -234,9 +234,9 @@ def _num_bytes_of_state(ptl_model) -> int:
     if ptl_model.use_peft:
         weights = [parameter for parameter in weights if parameter.requires_grad]
     if ptl_model.with_distributed_adam:
-        shared, own = weights, list(optimizer_of(ptl_model).state_tensors())
+        shared, own = weights, list(learner_of(ptl_model).kind.state_tensors())
     else:
-        shared, own = [*weights, *nested_values(dict(ptl_model._optimizer.state))], []
+        shared, own = [*weights, *nested_values(dict(learner_of(ptl_model).kind.optimizer.state))], []
     return sum(map(_num_bytes, own)) + sum(map(_num_bytes, shared)) // get_data_parallel_world_size()
 
 
@@ -245,12 +245,12 @@ def _num_bytes_copied(ptl_model) -> int:
 
 
 def _saved_offload(ptl_model) -> OptimizerOffload | None:
-    return getattr(ptl_model, "saved_offload", None)  # a script may save another class of model
+    return learner_of(ptl_model).saved_offload
 
 
 def num_bytes_offloaded(ptl_model) -> int:
     """Bytes of this rank's optimizer state that are kept on the host while rollouts are generated."""
-    return sum(map(_num_bytes, optimizer_of(ptl_model).state_tensors()))
+    return sum(map(_num_bytes, learner_of(ptl_model).kind.state_tensors()))
 
 
 def _num_bytes(value) -> int:

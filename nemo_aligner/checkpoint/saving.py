@@ -27,6 +27,7 @@ from nemo_aligner.checkpoint.final_archive import (
     spare_bytes,
     steps_in_archive,
 )
+from nemo_aligner.checkpoint.finite import check_finite
 from nemo_aligner.checkpoint.full_disk import FinalWrite
 from nemo_aligner.checkpoint.in_flight import CONTINUES, COUNTERS, Checkpoints, checkpoints_of, failing_on_all_ranks
 from nemo_aligner.checkpoint.ranking import Ranking
@@ -113,6 +114,7 @@ class RunCheckpoints(Checkpoints):
     def save(self, candidates: dict, is_end: bool = False, save_top_only: bool = False) -> None:
         """Write a checkpoint and, if `is_end`, the final archive; see `custom_save_ckpt_func`."""
         self.advance(wait=True)
+        check_finite(self._model.named_parameters())
         self.options.before_save()
         self._model.rs_trainer_state = {name: int(candidates[name]) for name in COUNTERS if name in candidates}
         ranking = Ranking.of(self._callback, self._trainer, candidates, save_top_only)

@@ -13,6 +13,7 @@ import torch
 from megatron.core.dist_checkpointing.strategies.common import COMMON_STATE_FNAME
 from omegaconf import DictConfig, OmegaConf
 
+from nemo_aligner.checkpoint.added_weights import ADDED_WEIGHTS_FILE, ADDED_WEIGHTS_KEY
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, leaves, opened
 from nemo_aligner.checkpoint.archive_step import OF_STEP, RUN_STEP
 from nemo_aligner.checkpoint.background_save import LAST_FILE
@@ -55,6 +56,8 @@ def write_archive(checkpoint: Path, archive: Path, like: str | Path, run_step: i
             _add(target, CONFIG_FILE, OmegaConf.to_yaml(config).encode())
             for name in sorted(names):
                 _add(target, name, (other.folder / name).read_bytes())
+            if added := read_common_state(checkpoint / COMMON_STATE_FNAME).get(ADDED_WEIGHTS_KEY):
+                _add(target, ADDED_WEIGHTS_FILE, _saved(added))
             if (OmegaConf.select(config, "peft.peft_scheme") or "none") == "none":
                 _add_weights(target, checkpoint)
             else:

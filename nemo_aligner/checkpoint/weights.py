@@ -176,7 +176,8 @@ def _wanted_by(model, weights_format: str | None) -> dict[str, tuple[tuple[int, 
     the number of ranks."""
     if weights_format is None:
         state = model.state_dict()
-        return {name: (tuple(value.shape), 0) for name, value in state.items() if isinstance(value, torch.Tensor)}
+        weights = {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
+        return {name: (tuple(value.shape), 0) for name, value in weights.items() if name.startswith("model.")}
     sharded = model.sharded_state_dict()
     apply_factories(sharded)
     parts = list(nested_values(sharded))

@@ -41,6 +41,7 @@ from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.convert.untrained_token import replace_if_untrained_
 from nemo_aligner.data.chat.preamble import split_preamble
 from nemo_aligner.data.chat.shared_prompt import ADDED_PROMPT
+from nemo_aligner.distributed.seeds import keeping_generators
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, build_packed_tokenizer, pack_tokenizer
 from nemo_aligner.models.nlp.gpt.inference_mode import OFF_IN_INFERENCE
@@ -60,6 +61,7 @@ class ConvertedGPTModel(MegatronGPTModel):
         self.tokenizer = build_packed_tokenizer(self)
 
 
+@keeping_generators()
 def convert(
     source_path: str | Path,
     output_path: str | Path,

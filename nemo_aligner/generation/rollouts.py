@@ -16,17 +16,16 @@ from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.generation.conversations import ConversationStream
 from nemo_aligner.generation.ends import EndStrings, end_strings_of
 from nemo_aligner.generation.engine import Engine, out_of_memory_warning
-from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.invalid_logits import InvalidLogitsError
 from nemo_aligner.generation.kv_cache import min_over_ranks
 from nemo_aligner.generation.model_defaults import generation_config_of, suppressed_tokens, unused_settings
 from nemo_aligner.generation.module_decoder import ModuleDecoder
 from nemo_aligner.generation.need import Judgement, Need
+from nemo_aligner.generation.request import SamplingRequest
 from nemo_aligner.generation.sampling import SamplingParams
 from nemo_aligner.generation.sequence import Decoding, Sequence, SharedPrompt, shared_prompts
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.generation.stream import RolloutStream
-from nemo_aligner.layers.mixture_layer import check_gathered
 from nemo_aligner.layers.weights import unsupported_by_engine
 
 _SHOWN_CHARACTERS = 80  # of a prompt, in an error message
@@ -39,24 +38,30 @@ class RolloutGenerator:
         self._model, self._settings = model, settings
         self._engine: Engine | None = None
         self._has_named_unused = False
-        self._backoff = Backoff(out_of_memory_warning(), getattr(model, "free_spare_memory", lambda: None))
+        self._backoff = Backoff(out_of_memory_warning(), self._free_spare_memory)
 
     def respond(
-        self, prompts: list[Prompt], uniform_BL: torch.Tensor, check: Callable[[], object] | None = None
+        self,
+        prompts: list[Prompt],
+        response_ids: list[tuple[int, ...]],
+        request: SamplingRequest,
+        check: Callable[[], object] | None = None,
     ) -> list[Rollout]:
-        """A rollout for each prompt.
+        """Return a rollout for each prompt.
 
         Args:
-            uniform_BL: the random numbers to sample by, float64 [prompts, maximum number of new tokens].
+            response_ids: choose each rollout's random numbers.
             check: see `ModuleDecoder.decode`; not called by the engine.
 
         Raises:
             FloatingPointError: on all ranks of the replica, when the logits of a row are NaN or infinite.
         """
+        uniform_BL = request.random_numbers(response_ids)
         rows = [
             Sequence(prompt.tokens.tolist(), uniform_L) for prompt, uniform_L in zip(prompts, uniform_BL, strict=True)
         ]
-        decoding, end_strings = self._decoding(), self._end_strings
+        decoding = self._decoding(request)
+        end_strings = self._end_strings(request)
         with self._explaining():
             if self.has_engine():
                 deque(self._started_engine().generate(shared_prompts(rows), decoding, end_strings), maxlen=0)
@@ -64,34 +69,24 @@ class RolloutGenerator:
                 ModuleDecoder(self._model, self._backoff).decode(rows, decoding, end_strings, check)
         return [_as_rollout(prompt, row, end_strings) for prompt, row in zip(prompts, rows, strict=True)]
 
-    def begin(
-        self, needs: Mapping[Prompt, Need], random_numbers: Callable[[Prompt, int], torch.Tensor]
-    ) -> RolloutStream:
-        """Rollouts of the prompts from the engine; see `has_engine`.
-
-        Args:
-            random_numbers: of a prompt's rollout with this number, float64 [maximum number of new tokens].
-        """
+    def begin(self, needs: Mapping[Prompt, Need], request: SamplingRequest) -> RolloutStream:
+        """Begin to sample rollouts of the prompts with the engine; see `has_engine`."""
+        random_numbers = functools.partial(_random_numbers, request)
         waiting = []
         for index, (prompt, need) in enumerate(needs.items()):
             tokens = prompt.tokens.tolist()
             need.begin(functools.partial(_new_row, prompt, tokens, random_numbers, index, need))
             waiting.append(SharedPrompt(tokens, need.rows, need))
         engine = self._started_engine()
-        engine.begin(waiting, self._decoding(), self._end_strings)
-        return EngineStream(engine, needs, self._end_strings, self._explaining)
+        end_strings = self._end_strings(request)
+        engine.begin(waiting, self._decoding(request), end_strings)
+        return EngineStream(engine, needs, end_strings, self._explaining)
 
-    def converse(
-        self,
-        needs: Mapping[Prompt, Need],
-        environments: Environments,
-        longest: int,
-        random_numbers: Callable[[Prompt, int, int], torch.Tensor],
-    ) -> RolloutStream:
-        """As `begin`, for a model that has tools; see `ConversationStream`."""
+    def converse(self, needs: Mapping[Prompt, Need], request: SamplingRequest, longest: int) -> RolloutStream:
+        """As `begin`, for a request that has tools; see `ConversationStream`."""
         return ConversationStream(
-            self._started_engine(), needs, environments, self._model.tokenizer, self._decoding(), self._end_strings,
-            longest, random_numbers, self._explaining,
+            self._started_engine(), needs, request.environments, self._model.tokenizer, self._decoding(request),
+            self._end_strings(request), longest, functools.partial(_random_numbers, request), self._explaining,
         )  # fmt: skip
 
     @contextlib.contextmanager
@@ -108,6 +103,10 @@ class RolloutGenerator:
         if self._engine is not None:
             self._engine.release(with_graphs)
 
+    def _free_spare_memory(self) -> None:
+        if hasattr(self._model, "learner"):
+            self._model.learner.free_spare_memory()
+
     def _explained(self, error: InvalidLogitsError) -> str:
         text = self._model.tokenizer.ids_to_text(error.prompt)
         shown = text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."
@@ -119,7 +118,6 @@ class RolloutGenerator:
 
     def has_engine(self) -> bool:
         """Whether the engine generates; if not, `respond` uses the model's own modules. Collective over the stages."""
-        check_gathered(self._model.get_model_module_list())
         if self._settings.backend == "nemo":
             return False
         reason = unusual_attention(self._model)
@@ -143,12 +141,11 @@ class RolloutGenerator:
         """Cached, as a fast tokenizer copies its vocabulary to count it, which takes as long as decoding two tokens."""
         return self._model.tokenizer.vocab_size
 
-    @property
-    def _end_strings(self) -> EndStrings:
-        return end_strings_of(self._model.sampling_params["end_strings"], self._model.tokenizer)
+    def _end_strings(self, request: SamplingRequest) -> EndStrings:
+        return end_strings_of(request.params["end_strings"], self._model.tokenizer)
 
-    def _decoding(self) -> Decoding:
-        lengths, sampling = self._model.length_params, SamplingParams.of(self._model.sampling_params)
+    def _decoding(self, request: SamplingRequest) -> Decoding:
+        sampling = SamplingParams.of(request.params)
         of_model = generation_config_of(self._model.cfg)
         if not self._has_named_unused and (unused := unused_settings(of_model, sampling)):
             listed = ", ".join(f"{key}={value!r:.40}" for key, value in unused.items())
@@ -157,9 +154,9 @@ class RolloutGenerator:
         suppressed_ids, suppressed_first_ids = suppressed_tokens(of_model)
         return Decoding(
             sampling=sampling,
-            max_length=lengths["max_length"],
-            min_length=lengths["min_length"],
-            end_ids=tuple(self._end_strings.token_ids),
+            max_length=request.max_length,
+            min_length=request.min_length,
+            end_ids=tuple(self._end_strings(request).token_ids),
             num_tokens=self._num_tokens,
             num_logits=self._model.cfg.get("unpadded_vocab_size"),
             suppressed_ids=suppressed_ids,
@@ -171,6 +168,11 @@ def _as_rollout(prompt: Prompt, row: Sequence, end_strings: EndStrings) -> Rollo
     response = torch.from_numpy(np.array(row.generated, dtype=np.int64))  # far faster than torch.tensor
     is_empty = end_strings.are_all_of(row.prompt, row.generated)
     return Rollout(prompt, response, row.is_end, is_empty, number=row.number, logprob=row.logprob)
+
+
+def _random_numbers(request: SamplingRequest, prompt: Prompt, *numbers: int) -> torch.Tensor:
+    """Return the random numbers of a prompt's rollout, or of a turn of it, float64 [maximum number of new tokens]."""
+    return request.random_numbers([(prompt.index, *numbers)])[0]
 
 
 def _new_row(prompt: Prompt, tokens: list[int], random_numbers, index: int, need: Need, number: int) -> Sequence:

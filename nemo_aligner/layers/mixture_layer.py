@@ -125,7 +125,7 @@ class MixtureOfExperts(MoELayer):
 
     @torch.no_grad()
     def gather(self) -> None:
-        """All-gather copies of all experts' weights, and keep the copies until training mode is set again.
+        """All-gather copies of all experts' weights, and keep the copies until `drop_gathered`.
 
         Without expert parallelism, nothing happens. All expert-parallel ranks must call this. Each replica then
         generates at its own pace, without waiting for the others in every layer.
@@ -134,9 +134,8 @@ class MixtureOfExperts(MoELayer):
         if own.are_split:
             self._gathered = replace(own, fc1=_gathered(own.fc1), fc2=_gathered(own.fc2))
 
-    def train(self, mode: bool = True) -> "MixtureOfExperts":
-        self._gathered = None if mode else self._gathered
-        return super().train(mode)
+    def drop_gathered(self) -> None:
+        self._gathered = None
 
 
 def _setting(config: TransformerConfig, name: str) -> Any:
@@ -172,15 +171,6 @@ def mixtures_of(chunks: list[torch.nn.Module]) -> list[MixtureOfExperts]:
     """Return the MoE layers in the `GPTModel`s among a pipeline stage's model chunks."""
     layers = (layer for chunk in chunks if isinstance(chunk, GPTModel) for layer in chunk.decoder.layers)
     return [layer.mlp for layer in layers if isinstance(layer.mlp, MixtureOfExperts)]
-
-
-def check_gathered(chunks: list[torch.nn.Module]) -> None:
-    """Raise RuntimeError if an MoE layer's experts are still split over expert-parallel ranks.
-
-    Generation with the experts of other replicas would hang as soon as one of the replicas has finished.
-    """
-    if any(mixture.weights().are_split for mixture in mixtures_of(chunks)):
-        raise RuntimeError("rollouts with expert parallelism need prepare_for_inference() on all ranks first")
 
 
 # Settings that would change the result or the gradient here, and the values without effect.

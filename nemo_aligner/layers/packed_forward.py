@@ -48,7 +48,7 @@ def packed_forward(model: torch.nn.Module, pack: Pack) -> torch.Tensor:
         On the last stage the log-probabilities of `pack.targets_R`, float32 [R]; on others hidden states for the next,
         [T, 1, H], or [T/TP, 1, H] with sequence parallelism.
     """
-    gpt_model = get_attr_wrapped_model(model, "decoder", return_model_obj=True)
+    gpt_model = get_attr_wrapped_model(model, "pre_process", return_model_obj=True)
 
     def angles(module, args, table_T11D: torch.Tensor) -> torch.Tensor:
         return table_T11D.squeeze(1)[pack.position_ids_1T[0]]

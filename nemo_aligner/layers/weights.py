@@ -21,6 +21,7 @@ from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
 from nemo_aligner.layers.attention import Attention
 from nemo_aligner.layers.attention_layer import AttentionLayer
 from nemo_aligner.layers.config import attention_options, num_rotated_channels
+from nemo_aligner.layers.hooks import hooked_modules
 from nemo_aligner.layers.linear import Linear
 from nemo_aligner.layers.mixture_layer import MixtureOfExperts, is_of_parallel_expert
 from nemo_aligner.layers.mlp import DenseMLP
@@ -160,6 +161,8 @@ def unsupported_by_engine(model: torch.nn.Module) -> str | None:
             unknown = sorted(set(getattr(module, "adapter_layer", ())) - set(LINEARS))
             if unknown:
                 return f"the adapter {unknown[0]}"
+    if hooked := hooked_modules(model):
+        return f"a hook on {hooked[0]}"
     known = {id(tensor) for tensor in tensors_of(_find_weights(model))}
     # with expert parallelism, generation reads the gathered copies of experts
     unknown = [name for name, x in model.named_parameters() if id(x) not in known and not is_of_parallel_expert(x)]

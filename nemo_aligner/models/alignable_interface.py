@@ -1,6 +1,6 @@
 """What a trainer may call on a model, and when.
 
-Training and inference alternate; each phase opens with its `prepare_*` call and closes with its `finish_*` call.
+Training and inference alternate. The trainer opens each phase with its `prepare_*` call and closes it with `finish_*`.
 """
 
 import contextlib
@@ -107,12 +107,12 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
     @property
     def sampling_params(self) -> dict[str, Any]:
         """The section `rs.sampling_params`, with the changes of `sampling_by`."""
-        return self._sampling_params
+        return dict(self._sampling_params)
 
     @property
     def length_params(self) -> dict[str, int]:
-        """The section `rs.length_params`, with the changes of `sampling_by`."""
-        return self._length_params
+        """The section `rs.length_params`."""
+        return dict(self._length_params)
 
     @property
     def log_dir(self) -> Path | None:
@@ -121,6 +121,12 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
 
         folder = AppState().log_dir
         return None if folder is None else Path(folder)
+
+    @property
+    def has_time_limit_per_run(self) -> bool:
+        """Return whether NeMo's exp_manager has given the model's Lightning trainer a `max_time_per_run`."""
+        callbacks = getattr(getattr(self, "trainer", None), "callbacks", ())
+        return any(type(callback).__name__ == "StatelessTimer" for callback in callbacks)
 
     @abstractmethod
     def prepare_for_training(self) -> None:
@@ -138,12 +144,16 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
     ) -> RolloutStream:
         """Begin to sample as many rollouts of each prompt as it needs.
 
-        Without a way of its own, a model answers with `infer_each`, one micro-batch after the other.
-
         Args:
             batches: the prompts, in micro-batches.
             check: for `infer_each`.
         """
+        return self.begin_rounds(batches, needs, check)
+
+    def begin_rounds(
+        self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], check: Callable[[], object] | None
+    ) -> RolloutStream:
+        """Do the work of `begin_rollouts` with `infer_each`, one micro-batch after the other."""
 
         def answer(rounds: Sequence[Sequence[Request]]) -> Iterator[list[Rollout]]:
             answers = self.infer_each(list(map(self._columns, rounds)), check, lambda: None)
@@ -179,27 +189,20 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         return rollouts
 
     @contextlib.contextmanager
-    def sampling_by(
-        self, changes: Mapping[str, object], max_length: int | None = None, min_length: int = 0
-    ) -> Iterator[None]:
-        """Context manager in which `changes` replace some of `sampling_params`.
-
-        With `max_length`, responses have between `min_length` and that many tokens.
-        """
-        own = self._sampling_params, self._length_params
-        self._sampling_params = {**self._sampling_params, **changes}
-        if max_length is not None:
-            self._length_params = {"max_length": max_length, "min_length": min_length}
+    def sampling_by(self, changes: Mapping[str, object]) -> Iterator[None]:
+        """Context manager in which `changes` replace some of `sampling_params`."""
+        own = self._sampling_params
+        self._sampling_params = {**own, **changes}
         try:
             yield
         finally:
-            self._sampling_params, self._length_params = own
+            self._sampling_params = own
 
     def seed_step(self, step: int) -> None:
         """Called before each RS step: reseed the random generators of this process as a function of the step."""
 
     def seed_sampling(self, *key: int) -> None:
-        """Called before a phase of `infer` calls, whose samples are to be a function of the key."""
+        """Make the responses that follow a function of the model's seed and `key`."""
 
     def prefetch_adam_states(self, beside_rollouts: bool = False) -> None:
         """Called when rollouts end, or are about to: the optimizer state will soon be needed on the device."""

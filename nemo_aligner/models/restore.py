@@ -4,13 +4,17 @@ import contextlib
 import copy
 import inspect
 import os
+import uuid
 from pathlib import Path, PurePosixPath
 
 import torch
 from megatron.core import parallel_state
 from megatron.core.num_microbatches_calculator import destroy_num_microbatches_calculator
+from nemo.collections.nlp.models.nlp_model import NLPModel
 from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy, NLPFSDPStrategy, NLPSaveRestoreConnector
+from nemo.utils.model_utils import ArtifactItem, ArtifactPathType
 from omegaconf import DictConfig, OmegaConf, open_dict
+from pytorch_lightning import Trainer
 from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, extract, opened
@@ -22,6 +26,7 @@ from nemo_aligner.common.log import log
 from nemo_aligner.common.precision import is_only_dequantized
 from nemo_aligner.compat.megatron import extra_states
 from nemo_aligner.data.chat.shared_prompt import ADDED_PROMPT, TRAINED_PROMPT
+from nemo_aligner.distributed.seeds import keeping_generators
 from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.models.misspelt_keys import check_placement, warn_of_misspelt_keys
 from nemo_aligner.models.rope_of_archives import check_rope_scaling
@@ -39,6 +44,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
     def __init__(self, *args, load_base_model_only: bool = False, **kwargs):
         super().__init__(*args, **kwargs)
         self.load_base_model_only = load_base_model_only
+        self._bundled: dict[str, tuple[str, bytes]] = {}
 
     def restore_from(
         self, calling_cls, restore_path, override_config_path=None, map_location=None, strict=True,
@@ -96,20 +102,40 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                     raise
                 raise ConfigError(f"{checkpoint.where}: the weights cannot be loaded ({reason_of(error)})") from error
             finally:
-                if is_archive:  # saving the model extracts its artifacts again
+                if is_archive:
                     self.model_extracted_dir = None
                 with open_dict(cfg):
                     cfg.dist_ckpt_format = wanted_format
             del model.sharded_state_dict
             with open_dict(model.cfg):
                 model.cfg.dist_ckpt_format = wanted_format
+            artifacts = getattr(model, "artifacts", None) or {}
+            self._bundled = {key: _read_artifact(item, checkpoint.folder) for key, item in artifacts.items()}
+            if hasattr(model, "on_restore"):
+                model.on_restore(checkpoint.folder, stored_cfg)
             return model
+
+    def _handle_artifacts(self, model: NLPModel, nemo_file_folder: str) -> None:
+        """Write the files that an archive bundles, such as the tokenizer's. NeMo would open the source again."""
+        for key, item in model.artifacts.items():
+            name, content = self._bundled.get(key) or _read_artifact(item, Path())
+            Path(nemo_file_folder, name).write_bytes(content)
+            item.hashed_path = f"nemo:{name}"
 
     @staticmethod
     def _unpack_nemo_file(path2file: str, out_folder: str, members=None) -> str:
         only = None if members is None else {str(PurePosixPath(member.name)) for member in members}
         extract(Path(path2file), Path(out_folder), f"the archive {path2file}", only)
         return out_folder
+
+
+def _read_artifact(item: ArtifactItem, archive_folder: Path) -> tuple[str, bytes]:
+    """Return the name in an archive and the content of a file that a model has registered."""
+    name = Path(item.path).name
+    if item.path_type == ArtifactPathType.LOCAL_PATH:
+        return f"{uuid.uuid4().hex}_{name}", Path(item.path).read_bytes()
+    name = name.removeprefix("nemo:")
+    return name, (archive_folder / name).read_bytes()
 
 
 class _CheckedAfterBuilding:
@@ -181,19 +207,61 @@ def load_from_nemo(
         takes_tree_flag = "add_cfg_to_tree" in inspect.signature(modify_config_fn).parameters
         extra = {"add_cfg_to_tree": False} if takes_tree_flag else {}
         model_cfg = modify_config_fn(load_checkpoint_model_config(restore_path), model_cfg, **extra)
-    model_cfg = (load_checkpoint_model_config(restore_path) if model_cfg is None else model_cfg).copy()
+    if model_cfg is None:
+        model_cfg = load_checkpoint_model_config(restore_path)
+        _forget_schedule_length(model_cfg)
+    model_cfg = model_cfg.copy()
     with open_dict(model_cfg):
         model_cfg.pop("target", None)  # NeMo would build the class that wrote the archive instead of `cls`
     destroy_num_microbatches_calculator()  # NeMo requires all models of a process to share batch sizes
-    model = cls.restore_from(
-        restore_path=restore_path,
-        trainer=trainer,
-        override_config_path=model_cfg,
-        save_restore_connector=CustomSaveRestoreConnector(load_base_model_only=load_base_model_only),
-        strict=strict,
-    )
+    with keeping_generators(), torch.inference_mode(False):
+        model = NLPModel.restore_from.__func__(  # the policy's own method leads here
+            cls,
+            restore_path=restore_path,
+            trainer=trainer,
+            override_config_path=model_cfg,
+            save_restore_connector=CustomSaveRestoreConnector(load_base_model_only=load_base_model_only),
+            strict=strict,
+        )
     model.restored_from = os.path.realpath(restore_path)
     return (model, model_cfg) if return_updated_cfg else model
+
+
+def restore_from[Model](
+    cls: type[Model],
+    restore_path: str,
+    override_config_path: DictConfig | str | None = None,
+    map_location: object = None,
+    strict: bool = True,
+    return_config: bool = False,
+    save_restore_connector: object = None,
+    trainer: Trainer | None = None,
+    validate_access_integrity: bool = True,
+) -> Model | DictConfig:
+    """Call `load_from_nemo` with the arguments of NeMo's `restore_from`. The trainer chooses the device.
+
+    Raises:
+        ConfigError: without a trainer, and as in `load_from_nemo`.
+    """
+    if return_config:
+        return load_checkpoint_model_config(str(restore_path))
+    if trainer is None:
+        raise ConfigError(
+            "restore_from and load_from_nemo need trainer=Trainer(strategy=NLPDDPStrategy(), ...); "
+            "nemo_aligner.load_policy(path) builds one for you"
+        )
+    cfg = override_config_path
+    if isinstance(cfg, str | os.PathLike):
+        cfg = OmegaConf.load(cfg)
+    if cfg is not None and "model" in cfg:
+        cfg = cfg.model
+    return load_from_nemo(cls, cfg, trainer, strict=strict, restore_path=str(restore_path))
+
+
+def _forget_schedule_length(stored: DictConfig) -> None:
+    """Remove `optim.sched.max_steps` from an archive's config, as it is the length of the run that wrote it."""
+    with open_dict(stored):
+        (OmegaConf.select(stored, "optim.sched") or {}).pop("max_steps", None)
 
 
 def load_checkpoint_model_config(restore_path: str) -> DictConfig:
@@ -219,8 +287,8 @@ def load_and_override_model_config(
 ) -> DictConfig:
     """Load an archive's config, remove the fields marked in `overwrite_base_config`, and merge in the given config.
 
-    If the given config has an `rs` section, the previous run's `rs` section, recorded prompt and learning-rate schedule
-    length are discarded first.
+    The length of the previous run's learning-rate schedule is discarded first. If the given config has an `rs` section,
+    so are that run's `rs` section and its recorded prompt.
 
     Raises:
         ConfigError: if the given config is no section, or as in `load_checkpoint_model_config` and
@@ -251,7 +319,7 @@ def override_model_config(
                 OmegaConf.update(stored, WAS_FINE_TUNED, True, force_add=True)
             for key in ("rs", TRAINED_PROMPT, ADDED_PROMPT):
                 stored.pop(key, None)
-            (OmegaConf.select(stored, "optim.sched") or {}).pop("max_steps", None)
+    _forget_schedule_length(stored)
     warn_of_misspelt_keys(model_cfg_to_overwrite, stored)
     OmegaConf.set_struct(stored, False)
     merged = OmegaConf.merge(stored, model_cfg_to_overwrite)

@@ -23,6 +23,7 @@ from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.stream import RolloutStream
+from nemo_aligner.models.nlp.gpt.direct_use import call_settings
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.offline.layout import layout_of
 from nemo_aligner.offline.settings import Resources, Sampling
@@ -88,7 +89,7 @@ def local_model(
         *([] if precision is None else [f"{PRECISION}={trainer_precision(precision)}"]),
     )
     policy = restore_policy(archive, overrides)
-    with torch.no_grad(), policy.sampling(sampling.max_length, sampling.seed, tools, sampling.params):
+    with policy.sampler.sampling(call_settings(policy, sampling.params, sampling.max_length, sampling.seed), tools):
         yield LocalModel(policy, sampling)
 
 

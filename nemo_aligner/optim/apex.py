@@ -1,40 +1,60 @@
 """Support for Apex's `DistributedFusedAdam`, which shards its state and reduces gradients bucket by bucket."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from typing import Any
 
 import torch
+from torch.nn import Parameter
 
 from nemo_aligner.common.rounding import dither_
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.optim.masters import Master, follow_edits_
 from nemo_aligner.optim.offload import OptimizerOffload
-from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, is_counted_here
+from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs
+from nemo_aligner.optim.reduction import is_counted_here
 
 SHARDS = ("params_shard", "param_remainders_shard", "exp_avg_shard", "exp_avg_sq_shard")
+OTHER_OPTIMIZERS = "set model.optim.name to mcore_distributed_optim or adamw"
 
 
 class ApexOptimizer(PlainOptimizer):
-    """Gradient reduction, clipping and state access for the optimizer `distributed_fused_adam`."""
+    """The gradients and the state of the optimizer `distributed_fused_adam`, which keeps both to itself."""
+
+    is_distributed = True
+    shows_gradients = False
+    has_masters = True
+    can_fuse = True
+    _has_buffers = False
+    _offload: OptimizerOffload
 
     def sync_funcs(self) -> SyncFuncs:
         no_sync = partial(self.optimizer.no_sync, greedy_grad_copy=self.model.megatron_amp_O2)
         return SyncFuncs(no_sync, self.model.reduce_overlap_gradients, self.model.sync_overlap_parameters)
 
-    def prepare_for_backward(self) -> None:
-        """Trigger the all-gather of the embedding weights by accessing them in Python.
-
-        torch passes these weights to C++ without such an access.
-        """
+    def begin_backward(self) -> None:
+        if not all(parameter.requires_grad for parameter in self.held):
+            raise ConfigError(f"distributed_fused_adam cannot freeze a parameter that it trains; {OTHER_OPTIMIZERS}")
+        if not self._has_buffers:
+            self.zero_grad(is_in_backward=False)
         for module in self.model.get_model_module_list():
             if hasattr(module, "embedding"):
                 for parameter in module.embedding.parameters():
-                    parameter.data_ptr()
+                    parameter.data_ptr()  # starts their all-gather, as torch passes them to C++ without such an access
+        self._undo_sums()
 
-    def reduce_gradients(self) -> None:
-        self._reduce_partial_gradients()
+    def _gradient_of(self, parameter: Parameter) -> torch.Tensor | None:
+        return parameter.main_grad if self.model.megatron_amp_O2 else parameter.grad
+
+    def reduce_gradients(self, is_exclusive: bool) -> None:
+        self._sum_partial_gradients()
         self.optimizer._finish_bucket_grad_sync()
-        self._reduce_tied_embeddings()
+        self._sum_tied_gradients()
+
+    def zero_grad(self, is_in_backward: bool) -> None:
+        type(self.optimizer).zero_grad(self.optimizer)  # the instance's method leads here
+        self._has_buffers = True
 
     def finish_param_sync(self) -> None:
         for parameter in self.optimizer.parameters():
@@ -42,10 +62,30 @@ class ApexOptimizer(PlainOptimizer):
             parameter._pre_forward_hook_is_enabled = False
         self.optimizer.param_sync()
 
-    def clip_gradients(self, clip_val: float) -> float:
+    def gradient_norm(self) -> torch.Tensor:
         # Apex caches this norm for clipping; otherwise it would take the norm over all its parameters.
-        self.optimizer.grad_norm(parameters=[x for x in self.optimizer.parameters() if is_counted_here(x)])
-        return float(self.optimizer.clip_grad_norm(clip_val))
+        return self.optimizer.grad_norm(parameters=[x for x in self.optimizer.parameters() if is_counted_here(x)])
+
+    def clip_gradients(self, max_norm: float, norm: torch.Tensor) -> None:
+        # Apex divides by its own norm, which lacks the parameters that a subclass has added.
+        share = (self.gradient_norm() + 1e-6) / (norm + 1e-6)
+        self.optimizer.clip_grad_norm(max_norm * share.item())
+
+    def update(self, step: Callable[[], object], follows_edits: bool, dither_seed: int | None) -> None:
+        if follows_edits and self._offload.num_bytes_away == 0:
+            follow_edits_(list(self._whole_masters()), dither_seed)
+        step()
+
+    def _whole_masters(self) -> Iterator[Master]:
+        """Yield the master weights that are stored in float32. The others are made from the weights in each step."""
+        for bucket in self.optimizer.state["buckets"]:
+            if bucket.params_shard is None or bucket.params_shard.dtype != torch.float32:
+                continue
+            for fragment in bucket.fragments:
+                parameter = self.optimizer.parameter(fragment)
+                if fragment.in_local_shard and parameter.dtype == torch.bfloat16:
+                    values = bucket.params_shard[slice(*fragment.shard_range)]
+                    yield Master(parameter, fragment.shard_param_range[0], values)
 
     def state_tensors(self) -> Iterator[torch.Tensor]:
         for bucket in self.optimizer.state["buckets"]:
@@ -72,8 +112,12 @@ class ApexOptimizer(PlainOptimizer):
                     bucket.param_remainders_shard[in_shard] = master.view(torch.int16)[::2]  # little-endian
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
+        self._offload = offload
         if streams_state:
             _step_bucket_by_bucket(self.optimizer, offload)
+
+    def release(self) -> None:
+        raise ConfigError(f"the model's distributed_fused_adam cannot be replaced once it exists; {OTHER_OPTIMIZERS}")
 
 
 def _step_bucket_by_bucket(optimizer: Any, offload: OptimizerOffload) -> None:

@@ -1,88 +1,103 @@
-"""The parts of a training step around Megatron's forward-backward schedule.
+"""NeMo-Aligner's helpers for the parts of a training step. Each takes the Lightning model, and asks its learner."""
 
-Every function takes the Lightning model first. What differs between optimizers is in the class of each kind.
-"""
+from typing import Protocol
 
 import torch
-from megatron.core.num_microbatches_calculator import reconfigure_num_microbatches_calculator
 
 from nemo_aligner.optim.apex import ApexOptimizer
+from nemo_aligner.optim.buffered import MainParamsOptimizer
+from nemo_aligner.optim.learner import Learner, install_sync_funcs
 from nemo_aligner.optim.mcore import McoreOptimizer
-from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs
+from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, TrainedModel
 
 
-def optimizer_of(ptl_model) -> PlainOptimizer:
-    """The model's optimizer, by its kind."""
-    if not ptl_model.with_distributed_adam:
-        return PlainOptimizer(ptl_model)
-    return McoreOptimizer(ptl_model) if ptl_model.use_mcore_dist_optim else ApexOptimizer(ptl_model)
+class LightningModel(TrainedModel, Protocol):
+    """A NeMo GPT model. One that is not the library's policy gets its `learner` from the first helper that needs it."""
+
+    learner: Learner
+    with_distributed_adam: bool
+
+    def optimizers(self, use_pl_optimizer: bool) -> torch.optim.Optimizer: ...
+
+    def train(self, mode: bool = True) -> torch.nn.Module: ...
+
+    def get_parameters_with_grad(self) -> list[torch.Tensor]: ...
 
 
-def set_sync_funcs(ptl_model, forward_only: bool) -> None:
-    """Set the hooks with which the pipeline schedule delays, starts and finishes the optimizer's communication."""
-    funcs = SyncFuncs() if forward_only else optimizer_of(ptl_model).sync_funcs()
-    for module in ptl_model.get_model_module_list():
-        module.config.no_sync_func = funcs.no_sync
-        module.config.grad_sync_func = funcs.grad_sync
-        module.config.param_sync_func = funcs.param_sync
-        module.config.finalize_model_grads_func = funcs.finalize_grads
+def kind_for(model: LightningModel, optimizer: torch.optim.Optimizer) -> PlainOptimizer:
+    """Return the object that handles the gradients of an optimizer from NeMo's `configure_optimizers`."""
+    if hasattr(optimizer, "mcore_optimizer"):
+        return McoreOptimizer(model, optimizer)
+    if model.with_distributed_adam:
+        return ApexOptimizer(model, optimizer)
+    if model.megatron_amp_O2:
+        return MainParamsOptimizer(model, optimizer)
+    return PlainOptimizer(model, optimizer)
 
 
-def prepare_for_training_step(ptl_model, zero_grad: bool = True) -> None:
-    """Prepare the model and its gradient buffers for a forward-backward pass."""
+def learner_of(ptl_model: LightningModel) -> Learner:
+    if not hasattr(ptl_model, "learner"):
+        optimizer = ptl_model.optimizers(use_pl_optimizer=False)
+        ptl_model.learner = Learner(ptl_model)
+        ptl_model.learner.use(kind_for(ptl_model, optimizer))
+        ptl_model.learner.hand_out(optimizer)
+    return ptl_model.learner
+
+
+def set_sync_funcs(ptl_model: LightningModel, forward_only: bool) -> None:
+    """Prepare for a run of Megatron's pipeline schedule, with the hooks by which it drives the gradients' reduction."""
+    if forward_only:
+        install_sync_funcs(ptl_model.get_model_module_list(), SyncFuncs())
+    else:
+        learner_of(ptl_model).begin_backward()
+
+
+def prepare_for_training_step(ptl_model: LightningModel, zero_grad: bool = True) -> None:
+    """Leave inference and switch to training mode."""
+    learner = learner_of(ptl_model)
+    learner.open_if_closed()
     set_train(ptl_model)
-    if ptl_model.initialize_ub:
-        ptl_model.initialize_ub_func()
     if zero_grad:
-        optimizer_of(ptl_model).optimizer.zero_grad()
-    optimizer_of(ptl_model).prepare_for_backward()
+        learner.zero_grad()
 
 
-def grad_reductions(ptl_model) -> None:
-    """Finish reducing the gradients left by the schedule, so that each is reduced exactly once."""
-    optimizer_of(ptl_model).reduce_gradients()
+def grad_reductions(ptl_model: LightningModel) -> None:
+    """Reduce the gradients that the schedule has left, unless that is done. Collective."""
+    learner_of(ptl_model).reduce()
 
 
-@torch.no_grad()
-def clip_gradients(ptl_model, clip_val: float | None) -> float | None:
-    """Scale the gradients so that their 2-norm over all model-parallel shards is at most `clip_val`.
+def clip_gradients(ptl_model: LightningModel, clip_val: float | None) -> float | None:
+    """Scale the gradients so that their 2-norm over all model-parallel shards is at most `clip_val`. Collective.
 
     Returns:
         The norm before clipping, or None if `clip_val` is None or not positive.
     """
-    return optimizer_of(ptl_model).clip_gradients(clip_val) if clip_val is not None and clip_val > 0 else None
+    if clip_val is None or clip_val <= 0:
+        return None
+    if not isinstance(ptl_model, torch.nn.Module):  # a policy that only implements the trainer's interface
+        return torch.nn.utils.clip_grad_norm_(ptl_model.get_parameters_with_grad(), clip_val).item()
+    return learner_of(ptl_model).clip_gradients(clip_val)
 
 
-def set_train(ptl_model) -> None:
+def set_train(ptl_model: LightningModel) -> None:
     for module in (ptl_model, *_chunks(ptl_model)):
         module.train()
 
 
-def set_eval(ptl_model) -> None:
+def set_eval(ptl_model: LightningModel) -> None:
     for module in (ptl_model, *_chunks(ptl_model)):
-        module.eval()
+        module.train(False)
 
 
-def prepare_for_validation_step(ptl_model) -> None:
+def prepare_for_validation_step(ptl_model: LightningModel) -> None:
     if ptl_model.initialize_ub:
         ptl_model.initialize_ub_func()
     set_eval(ptl_model)
 
 
-def finish_validation_step(ptl_model) -> None:
+def finish_validation_step(ptl_model: LightningModel) -> None:
     set_train(ptl_model)
 
 
-def _chunks(ptl_model) -> list[torch.nn.Module]:
+def _chunks(ptl_model: LightningModel) -> list[torch.nn.Module]:
     return ptl_model.model if isinstance(ptl_model.model, list) else [ptl_model.model]
-
-
-def configure_batch_sizes(mbs: int, gbs: int, dp: int = 1) -> None:
-    """Reconfigure Megatron's global micro-batch calculator."""
-    reconfigure_num_microbatches_calculator(
-        rank=torch.distributed.get_rank() if torch.distributed.is_initialized() else 0,
-        rampup_batch_size=None,
-        global_batch_size=gbs,
-        micro_batch_size=mbs,
-        data_parallel_size=dp,
-    )

@@ -1,44 +1,84 @@
-"""Support for ordinary torch optimizers, which leave the reduction of gradients over ranks to their caller."""
+"""The gradients of a model whose optimizer is an ordinary one of torch's, or which has none."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 from megatron.core import parallel_state
-from megatron.core.tensor_parallel.layers import param_is_not_tensor_parallel_duplicate
+from omegaconf import DictConfig
+from torch.nn import Parameter
 
-from nemo_aligner.common.rounding import dither_
 from nemo_aligner.layers.mixture_layer import is_of_parallel_expert
+from nemo_aligner.optim import reduction
 from nemo_aligner.optim.offload import OptimizerOffload
 
 # One function, or one for each chunk of the model.
-_Sync = Callable | Sequence[Callable] | None
+type Sync = Callable | Sequence[Callable] | None
 
 
 class SyncFuncs(NamedTuple):
     """The synchronization hooks of `ModelParallelConfig` that megatron-core's schedule calls around micro-batches."""
 
-    no_sync: _Sync = None
-    grad_sync: _Sync = None
-    param_sync: _Sync = None
+    no_sync: Sync = None
+    grad_sync: Sync = None
+    param_sync: Sync = None
     finalize_grads: Callable | None = None
 
 
+class TrainedModel(Protocol):
+    """The part of NeMo's `MegatronGPTModel` that training uses."""
+
+    cfg: DictConfig
+    model: torch.nn.Module | list[torch.nn.Module]
+    megatron_amp_O2: bool
+    initialize_ub: bool
+
+    def initialize_ub_func(self) -> None: ...
+
+    def get_model_module_list(self) -> list[torch.nn.Module]: ...
+
+    def named_children(self) -> Iterator[tuple[str, torch.nn.Module]]: ...
+
+    def named_parameters(self, prefix: str = "", recurse: bool = True) -> Iterator[tuple[str, Parameter]]: ...
+
+    def reduce_overlap_gradients(self, params: Sequence[Parameter] | None = None) -> None: ...
+
+    def sync_overlap_parameters(self, params: Sequence[Parameter] | None = None) -> None: ...
+
+
 class PlainOptimizer:
-    """Gradient reduction, clipping and state access for an unsharded optimizer, such as `adamw` or `fused_adam`.
+    """Reduces and clips the gradients that autograd leaves in each parameter's `grad`.
 
-    The optimizer belongs to a Lightning model, and each rank has its whole state.
+    A subclass does the same for an optimizer that collects the gradients in buffers of its own. Between backward
+    passes, `grad` is always the truth: it is reduced over the ranks, a script may change it, and None means that the
+    parameter is not updated.
 
-    With `megatron_amp_O2` the optimizer is inside NeMo's `MainParamsOptimizerWrapper`.
+    Attributes:
+        optimizer: None until the model has one.
+        held: the parameters that the optimizer can update, in its order.
+        parameters: those of this rank's model chunks, without any that a subclass has added.
     """
 
-    def __init__(self, model: Any):
-        self.model = model
+    is_distributed = False  # whether its state is sharded over the replicas, and can be offloaded
+    shows_gradients = True  # whether `grad` has them
+    has_masters = False  # whether it keeps float32 master weights itself
+    can_fuse = False  # whether layers can accumulate their weight gradients in `main_grad`
 
-    @property
-    def optimizer(self) -> Any:
-        return self.model._optimizer
+    def __init__(self, model: TrainedModel, optimizer: torch.optim.Optimizer | None = None):
+        self.model = model
+        self.optimizer: torch.optim.Optimizer = optimizer
+        self.find_parameters()
+        self.held = self._held_parameters()
+
+    def find_parameters(self) -> None:
+        chunks = self.model.get_model_module_list()
+        self.parameters = [parameter for chunk in chunks for parameter in chunk.parameters()]
+
+    def _held_parameters(self) -> list[Parameter]:
+        groups = [] if self.optimizer is None else self.optimizer.param_groups
+        return [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
+
+    # The backward pass
 
     def sync_funcs(self) -> SyncFuncs:
         """Return the synchronization hooks that the pipeline schedule needs for a forward and backward pass.
@@ -46,75 +86,84 @@ class PlainOptimizer:
         Gradients are reduced during or after the last micro-batch, never earlier, because replicas may have different
         numbers of micro-batches.
         """
-        return SyncFuncs(self.optimizer.no_sync if self._reduces_in_backward() else None)
-
-    @property
-    def has_own_gradients(self) -> bool:
-        """Whether the optimizer exists and collects the gradients in its own buffers, so that no other can step."""
-        return self.optimizer is not None and (self.model.megatron_amp_O2 or self.model.with_distributed_adam)
+        return SyncFuncs()
 
     def begin_backward(self) -> None:
-        """Raise RuntimeError unless a backward pass can give the optimizer correct gradients now."""
+        """Prepare for a backward pass that adds to the present gradients."""
+        for parameter in self.parameters:
+            if parameter.requires_grad and parameter.grad is None and parameter.dtype == torch.bfloat16:
+                parameter.grad_dtype = torch.float32  # so that the sum over micro-batches is exact
+        self._undo_sums()
 
-    def reload_weights(self, offload: OptimizerOffload) -> bool:
-        """Reset the optimizer's master weights to the model's weights if they differ, and return whether they did.
+    def _undo_sums(self) -> None:
+        """Scale the reduced gradients so that the next reduction reproduces them. A mean over ranks needs nothing."""
+        tied = reduction.tied_copy(self.model.get_model_module_list())
+        for parameter, gradient in self._trained_gradients():
+            if reduction.has_partial_gradient(parameter):
+                gradient.div_(parallel_state.get_tensor_model_parallel_world_size())
+            if is_of_parallel_expert(parameter):
+                gradient.mul_(parallel_state.get_expert_model_parallel_world_size())
+            if parameter is tied:
+                gradient.div_(2)
 
-        Master weights that round to the model's are kept, since they may have been restored just before those.
+    def abandon_backward(self) -> None:
+        """End a backward pass that has failed, without a collective. The gradients stay incomplete."""
+
+    def reduce_gradients(self, is_exclusive: bool) -> None:
+        """Reduce the gradients of a backward pass over all ranks.
+
+        Args:
+            is_exclusive: only the optimizer reads them, so a rank needs no more than its shard.
         """
-        if not hasattr(self.optimizer, "reload_model_params"):
-            return False
-        with offload.on_host():
-            differ = not all(torch.equal(master.to(weight), weight) for master, weight in self._master_weights())
-        if differ:
-            self.optimizer.reload_model_params()
-        return differ
+        self._sum_partial_gradients()
+        reduction.average_over_replicas_([parameter for parameter, _ in self._trained_gradients()])
+        self._sum_tied_gradients()
 
-    def _master_weights(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield each float32 master weight of this rank with the 16-bit weight that it stands for."""
-        groups = zip(self.optimizer.fp32_from_float16_groups, self.optimizer.float16_groups, strict=True)
-        for masters, weights in groups:
-            yield from zip(masters, weights, strict=True)
+    def _gradient_of(self, parameter: Parameter) -> torch.Tensor | None:
+        return parameter.grad
 
-    def prepare_for_backward(self) -> None:
-        """Prepare the gradient buffers, after `zero_grad`."""
+    def _trained_gradients(self) -> list[tuple[Parameter, torch.Tensor]]:
+        trained = (parameter for parameter in self.parameters if parameter.requires_grad)
+        pairs = ((parameter, self._gradient_of(parameter)) for parameter in trained)
+        return [(parameter, gradient) for parameter, gradient in pairs if gradient is not None]
 
-    def reduce_gradients(self) -> None:
-        """Finish reducing the gradients over ranks after the backward pass, so that each is reduced exactly once.
+    def _sum_partial_gradients(self) -> None:
+        pairs = self._trained_gradients()
+        partial = [gradient for parameter, gradient in pairs if reduction.has_partial_gradient(parameter)]
+        reduction.all_reduce_(partial, parallel_state.get_tensor_model_parallel_group())
 
-        Raises:
-            RuntimeError: if they must be reduced in the buffers of an optimizer that has not been built.
+    def _sum_tied_gradients(self) -> None:
+        tied = reduction.tied_copy(self.model.get_model_module_list())
+        if tied is not None and tied.requires_grad:
+            torch.distributed.all_reduce(self._gradient_of(tied), group=parallel_state.get_embedding_group())
+
+    # The reduced gradients
+
+    def zero_grad(self, is_in_backward: bool) -> None:
+        """Forget the gradients that are not in a parameter's `grad`."""
+
+    def gradient_norm(self) -> torch.Tensor:
+        """Return the 2-norm of the whole model's gradient, a float32 scalar. Collective."""
+        parameters = dict.fromkeys([*self.held, *self.parameters])  # the order decides the last bits
+        counted = [each.grad for each in parameters if each.grad is not None and reduction.is_counted_here(each)]
+        return reduction.norm_over_ranks(counted, reduction.ranks_of_one_model())
+
+    def clip_gradients(self, max_norm: float, norm: torch.Tensor) -> None:
+        """Scale the gradients by `max_norm / norm` if that is below 1."""
+        torch.nn.utils.clip_grads_with_norm_(self.parameters, max_norm, norm)
+
+    # The optimizer
+
+    def update(self, step: Callable[[], object], follows_edits: bool, dither_seed: int | None) -> None:
+        """Call `step`, the optimizer's own method, for the parameters that have a gradient.
+
+        Args:
+            follows_edits: the weights may have been changed since the last update.
         """
-        has_replicas = parallel_state.get_data_parallel_world_size() > 1
-        is_reduced = has_replicas or self._has_partial_gradients() or self._has_tied_embeddings()
-        if is_reduced and self.model.megatron_amp_O2 and self.optimizer is None:
-            raise RuntimeError(
-                "with model.megatron_amp_O2, gradients are reduced over the ranks in the optimizer's float32 buffers; "
-                "call model.get_optimizer() before the backward pass, and step the optimizer that it returns"
-            )
-        self._reduce_partial_gradients()
-        if parallel_state.get_expert_model_parallel_world_size() > 1:
-            _average_with_parallel_experts(self._parameters_with_grad())
-        elif has_replicas:
-            if not self.model.megatron_amp_O2:
-                self.model.allreduce_gradients()
-            elif not self._reduces_in_backward():
-                self.optimizer.allreduce_main_grads()
-        self._reduce_tied_embeddings()
+        step()
 
     def finish_param_sync(self) -> None:
         """Finish the parameter all-gather over DP ranks, which otherwise happens in the next forward pass."""
-
-    def clip_gradients(self, clip_val: float) -> float:
-        """Scale the gradients so that their 2-norm over all model-parallel shards is at most `clip_val`.
-
-        Returns:
-            The norm before clipping.
-        """
-        parameters = self._parameters_with_grad()
-        counted_here = [parameter.grad for parameter in parameters if is_counted_here(parameter)]
-        norm = norm_over_ranks(counted_here, _ranks_of_one_model())
-        torch.nn.utils.clip_grads_with_norm_(parameters, clip_val, norm)
-        return norm.item()
 
     def state_tensors(self) -> Iterator[torch.Tensor]:
         """Return an iterator over the moments and master weights that can be offloaded; this optimizer has none.
@@ -124,16 +173,7 @@ class PlainOptimizer:
         return iter(())
 
     def dither(self, seed: int) -> None:
-        """Add noise below bf16's precision to the master weights, so that later steps round to bf16 stochastically."""
-        for master, weight in self._master_weights():
-            dither_(master, weight, seed)
-
-    def make_state_dict_whole(self, offload: OptimizerOffload) -> None:
-        """Have the optimizer's `state_dict` hold all of this rank's state, for a script that saves it itself."""
-
-    def being_built(self, streams_state: bool) -> AbstractContextManager:
-        """Return the context manager in which the optimizer is created and completed; here it does nothing."""
-        return nullcontext()
+        """Add noise below bf16's precision to the optimizer's master weights, so that they round stochastically."""
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """Finish setting up a new optimizer; this base class only rejects `streams_state`.
@@ -149,65 +189,5 @@ class PlainOptimizer:
                 f"{type(self.optimizer).__name__}"
             )
 
-    def _parameters_with_grad(self) -> list[torch.Tensor]:
-        has_master_weights = self.model.megatron_amp_O2 and self.optimizer is not None
-        return (self.optimizer if has_master_weights else self.model).get_parameters_with_grad()
-
-    def _reduces_in_backward(self) -> bool:
-        """Return whether NeMo's optimizer wrapper all-reduces each gradient as soon as it has been computed."""
-        return getattr(self.optimizer, "async_master_grads_allreudce", False)  # NeMo's name
-
-    def _reduce_partial_gradients(self) -> None:
-        """All-reduce over tensor-parallel ranks the gradients of norm layers, if each rank has only a part of them.
-
-        With sequence parallelism, a rank has the gradient of its part of the sequence for all norms. With QK norms, it
-        has the gradient of its own heads.
-        """
-        if self._has_partial_gradients():
-            self.model.allreduce_sequence_parallel_gradients()
-
-    def _has_partial_gradients(self) -> bool:
-        is_partial = self.model.cfg.get("sequence_parallel") or self.model.cfg.get("qk_layernorm")
-        return parallel_state.get_tensor_model_parallel_world_size() > 1 and bool(is_partial)
-
-    def _reduce_tied_embeddings(self) -> None:
-        if self._has_tied_embeddings():
-            self.model.allreduce_first_last_embeddings()
-
-    def _has_tied_embeddings(self) -> bool:
-        """Return whether the first and the last pipeline stage each have a copy of the embeddings."""
-        is_tied = self.model.cfg.get("share_embeddings_and_output_weights", True)
-        return parallel_state.get_pipeline_model_parallel_world_size() > 1 and bool(is_tied)
-
-
-def _ranks_of_one_model() -> torch.distributed.ProcessGroup:
-    if parallel_state.get_expert_model_parallel_world_size() > 1:
-        return parallel_state.get_model_parallel_group(with_expert_parallel=True)
-    return parallel_state.get_model_parallel_group()
-
-
-def _average_with_parallel_experts(parameters: list[torch.Tensor]) -> None:
-    """Average the parameters' gradients over the replicas, in place, under expert parallelism.
-
-    An expert's gradient already includes the tokens of the replicas in its expert-parallel group, so it is summed only
-    over the ranks that hold the same expert.
-    """
-    replicas = parallel_state.get_data_parallel_group()
-    with_same_experts = parallel_state.get_data_modulo_expert_parallel_group()
-    for parameter in parameters:
-        group = with_same_experts if is_of_parallel_expert(parameter) else replicas
-        torch.distributed.all_reduce(parameter.grad.div_(replicas.size()), group=group)
-
-
-def is_counted_here(parameter: torch.Tensor) -> bool:
-    """Return whether this rank counts the parameter in the global gradient norm, so that copies count only once."""
-    if parallel_state.get_expert_model_parallel_rank() > 0 and not is_of_parallel_expert(parameter):
-        return False
-    return not getattr(parameter, "shared", False) and param_is_not_tensor_parallel_duplicate(parameter)
-
-
-def norm_over_ranks(gradients: list[torch.Tensor], group: torch.distributed.ProcessGroup) -> torch.Tensor:
-    """Return the gradients' 2-norm (fp32 scalar) over the ranks of `group`; pass each gradient on exactly one rank."""
-    squared = torch.nn.utils.get_total_norm(gradients).float().square().to(torch.cuda.current_device())
-    torch.distributed.all_reduce(squared, group=group)
-    return squared.sqrt()
+    def release(self) -> None:
+        """Detach the optimizer from the model, which keeps its weights and gradients."""

@@ -58,7 +58,8 @@ def load_policy(
 
     precision = conversion_precision(machine_settings(overrides))  # a mistake is reported before a long conversion
     with converting_meanwhile(path, options, precision), long_lived_objects():
-        from nemo_aligner.run.policy import DirectSettings, MegatronGPTRSModel, restore_policy
+        from nemo_aligner.run.policy import MegatronGPTRSModel, restore_policy
+    from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
 
     carried = Carried() if plain_prompt else carried_by(path, options)
     policy = restore_policy(path, overrides, options, carried, model_class or MegatronGPTRSModel)

@@ -1,7 +1,5 @@
 """Restores a policy outside a training run, for `load_policy` and for the commands that only sample."""
 
-import contextlib
-import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from typing import get_args
@@ -22,18 +20,20 @@ from nemo_aligner.convert.carried import Carried
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.distributed.launch.quiet_terminal import show_only_notes
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
+from nemo_aligner.models.nlp.gpt.direct_settings import keys_of
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
+from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_and_override_model_config, load_checkpoint_model_config, load_from_nemo
+from nemo_aligner.models.settings import PeftSettings
 from nemo_aligner.optim.settings import rounding_obstacle
 from nemo_aligner.run.loading.carried_settings import END_STRINGS, carried_settings, config_key
 from nemo_aligner.run.loading.options import NO_OPTIONS, ModelOptions
-from nemo_aligner.run.loading.pretrained import as_archive, drop_weights, locate
+from nemo_aligner.run.loading.pretrained import as_archive, locate
 from nemo_aligner.run.machine import conversion_precision, machine_settings, policy_config
 from nemo_aligner.run.memory.packs import affordable_pack
 from nemo_aligner.run.memory.sizing import Sizing
-from nemo_aligner.run.setup import create_trainer, init_distributed, init_peft
+from nemo_aligner.run.setup import create_trainer, init_distributed
 
 
 def restore_policy(
@@ -51,8 +51,7 @@ def restore_policy(
     machine = machine_settings(overrides)
     machine[ROUNDING] = _default_rounding(policy_config(machine, overrides))
     path = locate(path)
-    with contextlib.ExitStack() as stack:
-        archive = stack.enter_context(as_archive(path, options, conversion_precision(machine)))
+    with as_archive(path, options, conversion_precision(machine)) as archive:
         check_whole_model(archive)
         machine |= context_of(load_checkpoint_model_config(str(archive)))
         cfg = policy_config(machine, overrides)
@@ -60,11 +59,8 @@ def restore_policy(
         settings = carried_settings({str(path): carried or Carried()}, RecordForm.of(cfg.model.data), (), has_ends)
         for name, value in settings.items():
             OmegaConf.update(cfg, config_key(name), protected(value), merge=False)
-        policy = _load(archive, cfg, model_class)
-        if archive != path:  # NeMo takes the tokenizer's files from there whenever it saves the policy
-            drop_weights(archive)
-            weakref.finalize(policy, stack.pop_all().close)
-        return policy
+        has_seed = "model.seed" in keys_of(overrides)
+        return _load(archive, cfg, model_class, has_seed)
 
 
 def _default_rounding(cfg: DictConfig) -> Rounding:
@@ -88,14 +84,16 @@ def context_of(stored: DictConfig) -> dict[str, int]:
     return settings
 
 
-def _load(archive: Path, cfg: DictConfig, model_class: type[MegatronGPTRSModel]) -> MegatronGPTRSModel:
+def _load(archive: Path, cfg: DictConfig, model_class: type[MegatronGPTRSModel], has_seed: bool) -> MegatronGPTRSModel:
     cfg.model = load_and_override_model_config(str(archive), cfg.model)
     resolve_interpolations(cfg)
     trainer = create_trainer(cfg, "rs")
     with uninitialized_weights():
         policy = load_from_nemo(model_class, cfg.model, trainer, restore_path=str(archive))
-    policy._packed_passes.affordable_tokens = affordable_pack(cfg.model, Sizing.of(cfg))
-    policy.direct_settings = DirectSettings()  # the lengths in configs/gpt_rs_actor.yaml are those of a run
-    init_peft(policy, cfg.model)
+    policy.packed_passes.affordable_tokens = affordable_pack(cfg.model, Sizing.of(cfg))
+    if has_seed:
+        policy.randomness.follow_model_seed()
+    if PeftSettings.of(cfg.model.peft, "model.peft").peft_scheme == "lora":
+        add_adapters_(policy, cfg.model.peft)
     init_distributed(trainer, policy, cfg.model.get("transformer_engine", False))
     return policy.to(current_device())

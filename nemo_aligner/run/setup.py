@@ -30,7 +30,7 @@ from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.configuration.run_settings import TRACKED_TRAINER_KEYS, check_resumed, is_dithered, tracked_settings
 from nemo_aligner.distributed.launch.lightning import connect, trainer_for_launch
 from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
-from nemo_aligner.models.nlp.gpt.own_optimizer import drop_distributed_optimizer_keys
+from nemo_aligner.models.nlp.gpt.optimizer_setup import drop_distributed_optimizer_keys, set_training_data
 from nemo_aligner.models.settings import PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
 from nemo_aligner.rewards.private_options import hidden_in
@@ -123,7 +123,7 @@ def init_peft(ptl_model, updated_cfg: DictConfig) -> None:
     peft = PeftSettings.of(updated_cfg.get("peft"), "model.peft")
     if peft.peft_scheme == "lora":
         log.info("adding lora adapters" + (f" from {peft.restore_from_path}" if peft.restore_from_path else ""))
-        add_adapters_(ptl_model, updated_cfg.peft)
+        add_adapters_(ptl_model, updated_cfg.peft, follows_model_seed=True)
     ptl_model.setup_complete = True
 
 
@@ -137,7 +137,7 @@ def init_using_ptl(ptl_trainer: Trainer, ptl_model, train_dataloader, train_ds) 
     Raises:
         ConfigError: if the checkpoint is damaged, or cannot be continued with a setting that has changed.
     """
-    ptl_model._train_dl, ptl_model._train_ds = train_dataloader, train_ds
+    set_training_data(ptl_model, train_dataloader, train_ds)
     disable_data_callbacks(ptl_model)
     resumed_state = retrieve_custom_trainer_state_dict(ptl_trainer)
     num_steps = _fit_schedule(ptl_trainer, ptl_model.cfg, train_ds, resumed_state)
@@ -167,7 +167,7 @@ def init_using_ptl(ptl_trainer: Trainer, ptl_model, train_dataloader, train_ds) 
         ptl_trainer._checkpoint_connector.resume_end()
     stored = None if resumed_state is None else resumed_state.get("settings") or {}
     if stored is not None and is_dithered(ptl_model.rs_settings) and not is_dithered(stored):
-        ptl_model.dither_master_weights()  # the checkpoint has replaced the dithered ones
+        ptl_model.learner.dither()  # the checkpoint has replaced the dithered ones
     for config in ptl_trainer.lr_scheduler_configs:
         log_learning_rates(config.scheduler, num_steps)
 

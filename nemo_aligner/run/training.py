@@ -291,6 +291,7 @@ def _set_up(
     model_class = supervisor.model_class or MegatronGPTRSModel
     if has_adapters(settings.model):
         OmegaConf.update(for_nemo.model, BASE_FINGERPRINT, fingerprint_of(Path(restore_path)), force_add=True)
+    torch.manual_seed(settings.model.seed)  # for the initial values of parameters that a subclass adds
     with uninitialized_weights():
         model = load_from_nemo(model_class, for_nemo.model, trainer, strict=True, restore_path=restore_path)
     init_peft(model, for_nemo.model)
@@ -303,7 +304,7 @@ def _set_up(
         cfg, model, resumed_state, log_dir, supervisor.trainer_class is not None
     )
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)
-    del model._train_dl  # the dummy is no longer needed
+    model.learner.is_exclusive = supervisor.model_class is None and supervisor.trainer_class is None
     optimizer, scheduler = extract_optimizer_scheduler_from_ptl_model(model)
     ckpt_callback = add_custom_checkpoint_callback(trainer, model, settings.trainer.rs.best_can_resume)
     if resumed_state is not None and is_global_rank_zero():

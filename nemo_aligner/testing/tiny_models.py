@@ -34,9 +34,10 @@ SIZES = {
     "num_key_value_heads": 2, "max_position_embeddings": 128, "initializer_range": 0.2, "tie_word_embeddings": True,
     "bos_token_id": 0, "eos_token_id": 0,
 }  # fmt: skip
-# For the families that have these keys, whose defaults are the sizes of published models.
+# For the families that have these keys, whose defaults are the sizes of published models. There is no padding id,
+# because transformers gives that token's embedding no gradient, and the only candidate ends each turn of a chat.
 _FURTHER_SIZES = {
-    "max_position_embeddings": 512, "pad_token_id": 0, "head_dim": 16, "global_head_dim": 16, "num_experts": 4,
+    "max_position_embeddings": 512, "pad_token_id": None, "head_dim": 16, "global_head_dim": 16, "num_experts": 4,
     "num_local_experts": 4, "n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64,
     "shared_intermediate_size": 64, "shared_expert_intermediate_size": 64, "moe_shared_expert_intermediate_size": 64,
     "hidden_size_per_layer_input": 16, "linear_num_key_heads": 2,
@@ -53,7 +54,7 @@ _CHAT_TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}" + END + "{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
 )
-_DEFAULTS = ("trainer.precision=32", "model.rs.length_params.max_length=16")
+_PRECISIONS = {torch.float32: "32", torch.bfloat16: "bf16"}
 
 
 def tiny_policy(
@@ -62,29 +63,34 @@ def tiny_policy(
     folder: str | Path | None = None,
     model_type: str = "llama",
     seed: int = 0,
+    dtype: torch.dtype = torch.float32,
     **config: Any,
 ) -> Any:
     """Return a ready policy with the weights of `save_tiny_model`, on this process's GPU, or on the CPU without one.
 
-    It computes in float32, and its responses have at most 16 tokens. Each call returns a new policy.
+    Its responses have at most 16 tokens. Each call returns a new policy.
 
     Args:
         model_class: `MegatronGPTRSModel`, which None stands for, or a subclass.
-        overrides: settings, as for `load_policy`, such as "model.peft.peft_scheme=lora" or "trainer.precision=bf16".
+        overrides: settings, as for `load_policy`, such as "model.peft.peft_scheme=lora".
         folder: if given, it receives the same model for transformers, and its archive as `model.nemo`.
         model_type, seed, config: as in `save_tiny_model`.
+        dtype: torch.float32, or torch.bfloat16 for the precision that `load_policy` chooses on a GPU.
 
     Raises:
         TypeError: for another class, or an unknown key of `config`.
-        ValueError, ConfigError: for a model that the library does not support; for a wrong setting.
+        ValueError, ConfigError: for a model or a dtype that the library does not support; for a wrong setting.
     """
     from nemo_aligner.run.load_policy import load_policy
 
+    if dtype not in _PRECISIONS:
+        raise ValueError(f"dtype={dtype!r} must be torch.float32 or torch.bfloat16")
+    defaults = f"trainer.precision={_PRECISIONS[dtype]}", "model.rs.length_params.max_length=16"
     show_only_notes()
     converted = Path(_converted(model_type, seed, json.dumps(config, sort_keys=True)).name)
     if folder is not None:
         shutil.copytree(converted, folder, dirs_exist_ok=True)
-    return load_policy(converted / "model.nemo", *_DEFAULTS, *overrides, model_class=model_class)
+    return load_policy(converted / "model.nemo", *defaults, *overrides, model_class=model_class)
 
 
 @functools.cache

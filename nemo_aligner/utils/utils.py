@@ -29,7 +29,7 @@ from nemo_aligner.models.restore import (  # noqa: F401
     remove_overwritten_fields,
 )
 from nemo_aligner.optim.apex import SHARDS
-from nemo_aligner.optim.gradients import configure_batch_sizes  # noqa: F401
+from nemo_aligner.optim.learner import configure_batch_sizes  # noqa: F401
 
 
 def masked_std(values: torch.Tensor, mask: torch.Tensor, dim: int | None = None) -> torch.Tensor:

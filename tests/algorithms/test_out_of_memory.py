@@ -70,8 +70,8 @@ def test_repeated_errors_give_the_same_result_with_one_warning(step, log_lines, 
 
     assert_same(step.run(failing := Allocations(fails)), expected)
     assert failing.num_failed == 2 and [line.split()[0] for line in log_lines if "out of memory" in line] == [phase]
-    num_slots = step.actor._rollout_generator._backoff.reduced(8)
-    assert num_slots == 2 if phase == "sampling" else step.actor._packed_passes._backoff.num_halvings == 2
+    num_slots = step.actor.sampler.generator._backoff.reduced(8)
+    assert num_slots == 2 if phase == "sampling" else step.actor.packed_passes._backoff.num_halvings == 2
 
 
 @pytest.mark.slow
@@ -139,10 +139,10 @@ def failing_once(function):
 
 def test_loading_the_optimizer_state_and_the_reference_is_retried(step, monkeypatch):
     actor, events = step.actor, []
-    monkeypatch.setattr(actor._rollout_generator, "release", lambda with_graphs: events.append("freed"))
+    monkeypatch.setattr(actor.sampler.generator, "release", lambda with_graphs: events.append("freed"))
     actor.distributed_adam_offload_manager = SimpleNamespace(__exit__=failing_once(lambda *_: events.append("state")))
     actor.onload_adam_states()
-    monkeypatch.setattr(actor, "_reference", SimpleNamespace(in_use=failing_once(contextlib.nullcontext)))
+    monkeypatch.setattr(actor, "reference_weights", SimpleNamespace(in_use=failing_once(contextlib.nullcontext)))
     monkeypatch.setattr(actor, "response_logprobs", lambda rollouts: events.append("reference"))
     actor.reference_logprobs([])
     assert events == ["freed", "state", "freed", "reference"]

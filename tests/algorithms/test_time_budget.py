@@ -1,9 +1,11 @@
 """`trainer.rs.max_minutes`."""
 
 import time
+from types import SimpleNamespace
 
 import psutil
 import pytest
+from nemo.utils.exp_manager import StatelessTimer
 
 from nemo_aligner.distributed.timers import Timer
 from tests.support.fake_trainer import make_trainer
@@ -41,7 +43,7 @@ def test_a_run_pauses_instead_of_finishing_within_its_warm_up(monkeypatch, secon
 def test_the_limit_per_run_includes_the_start_of_the_process(monkeypatch, is_per_run, num_steps):
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: time.time() - 3601)
     trainer = make_trainer(run_timer=Timer("00:01:00:00"))
-    trainer.model.has_time_limit_per_run = is_per_run
+    trainer.model.trainer = SimpleNamespace(callbacks=[StatelessTimer("00:01:00:00")] * is_per_run)
     trainer.fit()
     assert trainer.step == num_steps and trainer.run_timer.get_time_elapsed() < 3600  # which --max-minutes counts
 

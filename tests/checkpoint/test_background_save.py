@@ -382,7 +382,7 @@ def test_a_disk_too_full_for_the_final_archive_ends_the_run_in_one_line(run, tmp
         if where == "weights":
             full.setattr(filesystem_async, "_write_item", fail)
         elif where == "tokenizer":
-            full.setattr("nemo_aligner.checkpoint.archive._write_member", fail)
+            full.setattr("nemo_aligner.models.restore.CustomSaveRestoreConnector._handle_artifacts", fail)
         elif where == "archive":
             full.setattr(archive_writer, "_move_content", fail)
         else:

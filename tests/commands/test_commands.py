@@ -48,8 +48,8 @@ def run(tmp_path, monkeypatch):
 
 
 def test_responses(policy):
-    (drawn,) = policy.respond(["one two"], n=3, max_length=8)
-    assert len(set(drawn)) == 3 and policy.respond(["one two"], n=3, max_length=8) == [drawn]
+    (drawn,) = policy.respond(["one two"], n=3, max_length=8, seed=0)
+    assert len(set(drawn)) == 3 and policy.respond(["one two"], n=3, max_length=8, seed=0) == [drawn]
     assert policy.respond(["one two"], n=3, max_length=8, seed=1) != [drawn]
     (rollout,) = next(policy.sample([{"text": "one two"}], max_length=5, use_greedy=True))
     assert rollout.prompt.record["text"] == "one two" and len(rollout.response) <= 5

@@ -134,7 +134,7 @@ def test_responses_after_common_prefixes_have_the_log_probabilities_of_transform
 
 
 def test_gradients_of_rows_with_common_prefixes_equal_those_of_transformers(converted, monkeypatch):
-    passes = converted[2]._packed_passes
+    passes = converted[2].packed_passes
     monkeypatch.setattr(passes, "affordable_tokens", 1000)
     monkeypatch.setattr(converted[2].cfg, "global_batch_size", 8)
     check_loss_and_gradients(converted, training_rows(mixed_prompts()[1:]))

@@ -193,9 +193,10 @@ def run_layout(model, save_path: str) -> dict:
     model._sampling_params["use_greedy"] = False
     batch = prompt_batch(rows, model.tokenizer.eos_id, max_length=16)
     with_ids = model.infer({**batch, "rollout_id": torch.arange(8).reshape(4, 2)})
+    model.seed_sampling()
     without_ids = model.infer(batch)
     model._sampling_params["use_greedy"] = True
-    by_engine = model._rollout_generator._engine is not None
+    by_engine = model.sampler.generator._engine is not None
     model.finish_inference()
     after = settings(model)
 
@@ -220,12 +221,12 @@ def run_layout(model, save_path: str) -> dict:
     clipped_norm = clip_gradients(model, CLIP_VALUE)
     optimizer.step()
     with reference.in_use():
-        with_packs, model._packed_passes.settings = (
-            model._packed_passes.settings,
-            replace(model._packed_passes.settings, packing=False, max_tokens_per_pack=None),
+        with_packs, model.packed_passes.settings = (
+            model.packed_passes.settings,
+            replace(model.packed_passes.settings, packing=False, max_tokens_per_pack=None),
         )
         padded_logprobs = model.response_logprobs(list(rows_of_replica.values()))
-        model._packed_passes.settings = with_packs
+        model.packed_passes.settings = with_packs
     model.save_to(save_path)
     model.prepare_for_inference()
     trained_rollouts = model.infer(prompt_batch(rows, model.tokenizer.eos_id, max_length=16))
@@ -242,8 +243,8 @@ def run_layout(model, save_path: str) -> dict:
         "logprobs": [dict(zip(rows_of_replica, each, strict=True)) for each in (logprobs, padded_logprobs)],
         "padded_loss": padded_loss,
         "padded_errors": padded_errors,
-        "is_packing": model._packed_passes.is_enabled(),
-        "num_packs": (dp_rank, len(model._packed_passes.pack(rows_of(batch), ROW_WIDTH, get_num_microbatches()))),
+        "is_packing": model.packed_passes.is_enabled(),
+        "num_packs": (dp_rank, len(model.packed_passes.pack(rows_of(batch), ROW_WIDTH, get_num_microbatches()))),
         "tp_rank": parallel_state.get_tensor_model_parallel_rank(),
         "by_engine": by_engine,
         "rollouts": {key: value.tolist() for key, value in rollouts.items()},
@@ -271,16 +272,16 @@ def uneven_rollouts(dp_rank: int, dp_size: int) -> dict:
 
 def padded_step(model, batch) -> tuple[float, dict[str, torch.Tensor]]:
     """Loss and gradients of this rank on padded rows; clears the gradients afterwards."""
-    packed, model._packed_passes.settings = (
-        model._packed_passes.settings,
-        replace(model._packed_passes.settings, packing=False, max_tokens_per_pack=None),
+    packed, model.packed_passes.settings = (
+        model.packed_passes.settings,
+        replace(model.packed_passes.settings, packing=False, max_tokens_per_pack=None),
     )
     model.prepare_for_training_step()
     loss, _ = model.get_loss_and_metrics(batch, forward_only=False)
     model.finish_training_step()
     gradients = {name: gradient.clone() for name, gradient in local_gradients(model).items()}
     model.zero_grad()
-    model._packed_passes.settings = packed
+    model.packed_passes.settings = packed
     return loss, gradients
 
 

@@ -38,7 +38,7 @@ def converse(actor, monkeypatch):
 
     def run(environments, needs, max_rows=256, **options):
         settings = GenerationSettings("engine", max_rows)
-        monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, settings))
+        monkeypatch.setattr(actor.sampler, "generator", RolloutGenerator(actor, settings))
         return conversing.converse(actor, environments, needs, **options)
 
     return run

@@ -31,7 +31,7 @@ from nemo_aligner.generation.sequence import Decoding, Sequence, continuation, s
 from nemo_aligner.layers import weights
 from nemo_aligner.layers.config import AttentionOptions
 from nemo_aligner.layers.weights import find_weights_of_chunks, unsupported_by_engine
-from nemo_aligner.models.nlp.gpt import megatron_gpt_rs_actor
+from nemo_aligner.models.nlp.gpt import sampler
 from tests.support.draws import PROBABILITIES, assert_drawn_from, uniforms
 from tests.support.engine import (
     NUM_NEW_TOKENS,
@@ -273,7 +273,7 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
     """On the CPU, the host is made to look at tokens as late as on a GPU."""
     actor, prompts = generating(max_rows=5), ragged_prompts(13)
     expected = responses_of(actor.infer(batch_of(actor, prompts)))
-    engine = actor._rollout_generator._engine
+    engine = actor.sampler.generator._engine
     engine.micro_batches[0].pacing = Pacing(steps_per_turn=2, turns_ahead=1)
     num_rows, step = [], MicroBatch._step
 
@@ -287,7 +287,7 @@ def test_a_host_that_runs_ahead_queues_no_step_that_no_row_can_need(generating, 
     assert num_rows == [5] * (2 * NUM_NEW_TOKENS) + [3] * NUM_NEW_TOKENS
     monkeypatch.setitem(actor._sampling_params, "end_strings", list(string.ascii_lowercase[:6]))
     ending = responses_of(actor.infer(batch_of(actor, prompts)))
-    assert engine is actor._rollout_generator._engine
+    assert engine is actor.sampler.generator._engine
     assert ending == responses_of(generating("nemo").infer(batch_of(actor, prompts)))
     assert len({len(row) for row in ending}) > 3
 
@@ -305,7 +305,7 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
     monkeypatch.setattr(weights, "attention_options", lambda *args: AttentionOptions(window=window))
     actor.seed_sampling(5)
     expected = responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids)))
-    page = bytes_per_page(actor) * 4 // actor._rollout_generator._engine.micro_batches[0]._cache.page_size
+    page = bytes_per_page(actor) * 4 // actor.sampler.generator._engine.micro_batches[0]._cache.page_size
     waited, preempt = [], Scheduler.preempt
 
     monkeypatch.setattr(Scheduler, "preempt", lambda self, waiting: waited.append(1) or preempt(self, waiting))
@@ -314,7 +314,7 @@ def test_no_token_depends_on_who_shares_the_pages_or_has_to_wait(generating, mon
     actor = generating(max_rows=9)
     actor.seed_sampling(5)
     assert responses_of(actor.infer(batch_of(actor, prompts, rollout_id=ids))) == expected
-    micro_batch = actor._rollout_generator._engine.micro_batches[0]
+    micro_batch = actor.sampler.generator._engine.micro_batches[0]
     assert micro_batch._scheduler.blocks.num_free == micro_batch._cache.num_pages
     if window is None:  # otherwise pages are given back in time
         assert bool(waited) == (num_pages < 100)
@@ -326,7 +326,7 @@ def test_what_was_broken_off_leaves_nothing_behind(generating):
     stream = actor.begin_rollouts([prompts], {prompt: Need(1, 1) for prompt in prompts})
     for _ in range(32):
         assert stream.step() == []
-    rows = actor._rollout_generator._engine.micro_batches[0]._batch
+    rows = actor.sampler.generator._engine.micro_batches[0]._batch
     assert (rows.position_R > 0).all() and not rows.is_done_R.any()
     slots = []
     put_ = DeviceBatch.put_
@@ -338,7 +338,7 @@ def test_what_was_broken_off_leaves_nothing_behind(generating):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(DeviceBatch, "put_", noting)
         actor.infer(batch_of(actor, ragged_prompts(9)))
-    assert actor._rollout_generator._engine.micro_batches[0]._batch is rows and slots[0] == ([0] * 9, True)
+    assert actor.sampler.generator._engine.micro_batches[0]._batch is rows and slots[0] == ([0] * 9, True)
 
 
 class AfterAnyToken:
@@ -372,14 +372,14 @@ def test_optimizer_states_come_back_beside_rollouts_if_there_is_room(generating,
     actor, calls = generating(max_rows=3), []
     actor.infer(batch_of(actor, ragged_prompts(3)))
     offload = SimpleNamespace(num_bytes_away=100, start_onload=lambda: calls.append("onload"))
-    monkeypatch.setattr(actor._adam_state, "copies", offload)
+    monkeypatch.setattr(actor.learner.placement, "copies", offload)
     monkeypatch.setattr(actor, "distributed_adam_offload_manager", offload)
-    monkeypatch.setattr(megatron_gpt_rs_actor, "usable_memory", lambda device: room)
+    monkeypatch.setattr(sampler, "usable_memory", lambda device: room)
     actor.prefetch_adam_states(beside_rollouts=True)
-    assert calls == ["onload"] * comes and actor._rollout_generator._engine.micro_batches[0]._cache is not None
+    assert calls == ["onload"] * comes and actor.sampler.generator._engine.micro_batches[0]._cache is not None
     calls.clear()
     actor.prefetch_adam_states()
-    assert calls == ["onload"] and actor._rollout_generator._engine.micro_batches[0]._cache is None
+    assert calls == ["onload"] and actor.sampler.generator._engine.micro_batches[0]._cache is None
 
 
 class EndsAtOddLengths(AfterAnyToken):
@@ -472,7 +472,7 @@ def test_a_row_without_finite_logits_ends_the_run_with_its_prompt_and_token(gene
         patch.setattr(MicroBatch, "_logits", spoiling)
         with pytest.raises(FloatingPointError, match=r"token 5 of a response to 'one two three' are NaN .*optim.lr"):
             actor.infer(batch_of(actor, prompts))
-    assert actor._rollout_generator._engine.micro_batches[0]._cache is None  # its keys and values may be NaN
+    assert actor.sampler.generator._engine.micro_batches[0]._cache is None  # its keys and values may be NaN
     assert len(responses_of(actor.infer(batch_of(actor, prompts)))[-1]) > 4
 
 
@@ -511,7 +511,7 @@ def test_the_next_rollout_uses_the_weights_of_an_optimizer_step(tiny_nemo, gener
     prompts = ragged_prompts(6)
 
     def rollouts(backend):
-        actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(backend))
+        actor.sampler.generator = RolloutGenerator(actor, GenerationSettings(backend))
         actor.prepare_for_inference()
         found = responses_of(actor.infer(batch_of(actor, prompts)))
         actor.finish_inference()
@@ -537,9 +537,9 @@ def test_parameters_that_were_moved_or_replaced_are_found_within_a_phase(generat
 
     def rollouts():
         assert addresses_of(actor) != addresses
-        ours, engine = responses_of(actor.infer(batch_of(actor, prompts))), actor._rollout_generator
+        ours, engine = responses_of(actor.infer(batch_of(actor, prompts))), actor.sampler.generator
         theirs = responses_of(generating("nemo").infer(batch_of(actor, prompts)))
-        actor._rollout_generator = engine
+        actor.sampler.generator = engine
         assert ours == theirs
         return ours
 
@@ -587,5 +587,5 @@ def test_what_the_engine_does_not_know_goes_through_the_schedule_with_one_line(t
     with caplog.at_level(logging.WARNING, "nemo_logger"):
         for _ in range(2):
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-    assert actor._rollout_generator._engine.micro_batches[0]._cache is None
+    assert actor.sampler.generator._engine.micro_batches[0]._cache is None
     assert sum("decoder.layers.2.post_norm.weight" in message for message in caplog.messages) == 1

@@ -25,13 +25,13 @@ def test_too_little_memory_lowers_the_rows_in_flight_and_says_so_once(generating
     actor.infer(batch_of(actor, prompts))
     page = bytes_per_page(actor)  # holds a row, a prompt, or what idle rows write
     for memory, num_rows in ((4 * page, 2), (0, 1)):
-        actor._rollout_generator.release()
+        actor.sampler.generator.release()
         monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, memory=memory: memory)
         caplog.clear()
         with caplog.at_level(logging.WARNING, "nemo_logger"):
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
             assert responses_of(actor.infer(batch_of(actor, prompts))) == expected
-        engine = actor._rollout_generator._engine
+        engine = actor.sampler.generator._engine
         assert engine.micro_batches[0]._scheduler.num_slots == num_rows
         assert sum(f"memory for {num_rows} of 9 concurrent" in message for message in caplog.messages) == 1
 
@@ -132,7 +132,7 @@ def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generat
     """Graphs fit a cache of one size; they are dropped before memory is measured only if they have become useless."""
     actor, prompts = generating(), ragged_prompts(40)
     actor.infer(batch_of(actor, prompts))
-    engine = actor._rollout_generator._engine
+    engine = actor.sampler.generator._engine
     page, found = bytes_per_page(actor), []
     for num_fitting in (20, 22, 20, 19, 21, 24, 40):
 
@@ -140,12 +140,12 @@ def test_rows_that_memory_limits_stay_as_many_from_one_phase_to_the_next(generat
             found.append([engine.micro_batches[0]._graphs is not None])
             return (num_fitting + 1) * page
 
-        actor._rollout_generator.release()
+        actor.sampler.generator.release()
         monkeypatch.setattr(micro_batch_module, "usable_memory", measured)
         actor.infer(batch_of(actor, prompts))
         found[-1].append(engine.micro_batches[0]._cache.num_pages)
     assert found == [[True, number] for number in (20, 20, 20, 19, 19, 24, 40)]
-    actor._rollout_generator.release()
+    actor.sampler.generator.release()
     actor.infer(batch_of(actor, prompts[:3]))
     assert found[-1] == [False]
 
@@ -161,10 +161,10 @@ def test_graphs_are_not_kept_for_a_cache_of_another_size_at_the_same_address(gen
     monkeypatch.setattr("nemo_aligner.generation.kv_cache.lazy_zeros", as_an_allocator_may)
     page, graphs = bytes_per_page(actor), []
     for num_pages in (10, 10, 9):
-        actor._rollout_generator.release()
+        actor.sampler.generator.release()
         monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, size=num_pages * page: size)
         actor.infer(batch_of(actor, prompts))
-        graphs.append(actor._rollout_generator._engine.micro_batches[0]._graphs)
+        graphs.append(actor.sampler.generator._engine.micro_batches[0]._graphs)
     assert graphs[0] is graphs[1] is not graphs[2]
 
 
@@ -206,8 +206,7 @@ def test_too_little_memory_on_one_rank_lowers_the_rows_of_all(generating, monkey
     )
     actor.infer(batch_of(actor, ragged_prompts(9)))
     assert (
-        actor._rollout_generator._engine.micro_batches[0]._cache.num_pages == 3
-        and next(of_the_other_rank, None) is None
+        actor.sampler.generator._engine.micro_batches[0]._cache.num_pages == 3 and next(of_the_other_rank, None) is None
     )
 
 
@@ -226,12 +225,12 @@ def test_memory_cut_for_few_long_rows_is_cut_anew_for_more_shorter_ones(generati
     actor.infer(batch_of(actor, [long_prompt]))
     long_page = bytes_per_page(actor)
     expected = responses_of(actor.infer(batch_of(actor, prompts)))
-    actor._rollout_generator.release()
+    actor.sampler.generator.release()
     monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: 6 * long_page)
     found, caches = [], []
     for batch in ([long_prompt] * 6, prompts, prompts[:3], prompts):
         found.append(responses_of(actor.infer(batch_of(actor, batch))))
-        caches.append(actor._rollout_generator._engine.micro_batches[0]._cache)
+        caches.append(actor.sampler.generator._engine.micro_batches[0]._cache)
     assert [(cache.num_pages, cache.capacity) for cache in caches[:2]] == [(5, 256), (11, 128)]
     assert caches[1] is caches[2] is caches[3]
     assert found[1] == found[3] == expected and found[2] == expected[:3]
@@ -241,7 +240,7 @@ def test_keys_and_values_are_given_back_behind_inference(tiny_nemo):
     actor = load_actor(tiny_nemo)
     actor.prepare_for_inference()
     actor.infer(batch_of(actor, [[5, 6]]))
-    engine = actor._rollout_generator._engine
+    engine = actor.sampler.generator._engine
     assert engine.micro_batches[0]._cache.num_bytes > 0
     actor.finish_inference()
     assert engine.micro_batches[0]._cache is None

@@ -39,7 +39,7 @@ def backend(request):
 @pytest.fixture
 def configured(tiny, backend, monkeypatch):
     """configured(max_length=..., min_length=..., any sampling parameter=...) -> the actor with these settings."""
-    monkeypatch.setattr(tiny._rollout_generator, "_settings", rollouts.GenerationSettings(backend))
+    monkeypatch.setattr(tiny.sampler.generator, "_settings", rollouts.GenerationSettings(backend))
 
     def change(**changes):
         for key, value in changes.items():

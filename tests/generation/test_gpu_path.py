@@ -42,7 +42,7 @@ def actor(tiny_nemo):
 
 
 def with_new_engine(actor, max_rows, **settings):
-    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("engine", max_rows, **settings))
+    actor.sampler.generator = RolloutGenerator(actor, GenerationSettings("engine", max_rows, **settings))
     actor.seed_sampling(3)
     return actor
 

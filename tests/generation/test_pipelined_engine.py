@@ -77,8 +77,8 @@ def load(archive: str, layout: Layout, world_size: int):
 
 def generating(actor, backend: str = "engine", max_rows: int = 256):
     """The actor with a new generator."""
-    actor._rollout_generator.release()
-    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(backend, max_rows))
+    actor.sampler.generator.release()
+    actor.sampler.generator = RolloutGenerator(actor, GenerationSettings(backend, max_rows))
     return actor
 
 
@@ -193,7 +193,7 @@ def rows_in_micro_batches(actor, num_prompts: int, num_rollouts: int) -> list[in
     rows = ragged_rows(num_prompts, actor.tokenizer.eos_id)
     with mock.patch.object(engine, "MicroBatch", WatchedMicroBatch):
         generating(actor).infer(batch_of(actor, [[7, 8]] * 20))
-        micro_batches = actor._rollout_generator._engine.micro_batches
+        micro_batches = actor.sampler.generator._engine.micro_batches
         for each in micro_batches:
             each.most_in_flight = 0
         actor.infer(batch_of(actor, [row for row in rows for _ in range(num_rollouts)]))
@@ -297,7 +297,7 @@ def run_layouts(rank: int, archive: str, world_size: int, layouts: dict[str, Lay
                 "episodes": episodes_of(actor), "slots in micro-batches": slots_in_micro_batches(actor),
                 "steps": steps_of(actor, is_asked=rank == 1), "growing episodes": growing_episodes_of(actor),
             }  # fmt: skip
-            assert actor._rollout_generator._engine is not None
+            assert actor.sampler.generator._engine is not None
         end_layout()
     return outcomes
 

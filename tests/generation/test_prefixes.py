@@ -84,7 +84,7 @@ def test_each_prefix_is_prefilled_once_and_changes_no_token(actor, reference, mo
     prompts = mixed_prompts()
     with sampling_by(actor, route), counting_prefills() as counts:
         rollouts = sampled(actor, prompts)
-        page_size = actor._rollout_generator._engine.micro_batches[0]._cache.page_size
+        page_size = actor.sampler.generator._engine.micro_batches[0]._cache.page_size
     assert sum(counts) == num_computed(prompts) and (page_size > 100) == (route == "whole rows")
     assert_logprobs_of(reference, rollouts)
     assert responses(rollouts) == unshared(actor, route, prompts, monkeypatch)

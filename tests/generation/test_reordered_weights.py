@@ -51,7 +51,7 @@ def test_the_logits_are_those_of_transformers_before_and_after_the_switch(actor,
 def test_no_copy_is_made_without_a_gain_or_without_room(actor, steps, monkeypatch, case):
     if case == "no memory":
         monkeypatch.setattr(MicroBatch, "_spare_bytes", lambda self: 1000)
-    with actor.sampling_by({}, 5 if case == "few steps" else None):
+    with actor.sampler.changing({"max_length": 5} if case == "few steps" else {}):
         actor.infer(prompt_batch(PROMPTS[: 1 if case == "one sequence" else None], 0, LONG))
     assert steps and not any(is_copy for is_copy, _ in steps)
 
@@ -78,4 +78,4 @@ def test_a_copy_is_not_used_after_the_weights_have_changed(actor, steps, change)
 def test_the_copies_are_freed_with_the_kv_cache(actor):
     actor.infer(prompt_batch(PROMPTS, 0, LONG))
     actor.finish_inference()
-    assert not actor._rollout_generator._engine.micro_batches[0].reordered.chunks
+    assert not actor.sampler.generator._engine.micro_batches[0].reordered.chunks

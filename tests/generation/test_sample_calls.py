@@ -10,10 +10,10 @@ def test_an_unfinished_iterator_and_a_later_call_keep_their_own_settings(tiny_ne
         return [[rollout.response.tolist() for rollout in group] for group in groups]
 
     policy, prompts = load_policy(tiny_nemo), datasets.Dataset.from_dict({"text": ["one", "two", "three"]})[:3]
-    sampled, greedy = (tokens(policy.sample(prompts, 4, max_length=3, use_greedy=each)) for each in (False, True))
+    sampled, greedy = (tokens(policy.sample(prompts, 4, max_length=3, seed=0, use_greedy=x)) for x in (False, True))
     unfinished = policy.sample(prompts, 4, max_length=3, use_greedy=True)
     first = next(unfinished)
-    assert tokens(policy.sample(prompts, 4, max_length=3)) == sampled != greedy
+    assert tokens(policy.sample(prompts, 4, max_length=3, seed=0)) == sampled != greedy
     assert tokens([first, *unfinished]) == greedy
 
 

@@ -18,6 +18,9 @@ __all__ = ["by_kernels", "limits_of_an_h100", "normal"]  # fixtures
 
 # Each value of these parameters is a feature of its own, such as a model family or a parallel layout.
 FEATURES = ("name", "converted", "optimizer", "layout")
+ON_ANY_DEVICE = {
+    Path(line).name for line in Path(__file__).parents[1].joinpath("models/on_any_device.txt").read_text().split()
+}
 WHOLE_RUNS = ("test_training_script", "test_self_test")
 
 
@@ -38,7 +41,7 @@ def in_order_of_value(items: list[pytest.Item]) -> list[pytest.Item]:
 
 @pytest.hookimpl(trylast=True)  # after pytest has grouped the cases by their fixtures
 def pytest_collection_modifyitems(items):
-    of_gpu = [item for item in items if "tests/gpu" in str(item.path) or item.path.name == "test_rs_actor.py"]
+    of_gpu = [item for item in items if "tests/gpu" in str(item.path) or item.path.name in ON_ANY_DEVICE]
     if len(of_gpu) == len(items):
         items[:] = in_order_of_value(items)
     for item in of_gpu:  # CI cannot keep a list of the warnings of drivers and GPU libraries

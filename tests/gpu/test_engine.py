@@ -31,7 +31,7 @@ def actor(tiny_nemo):
 
 
 def with_engine(actor, max_rows=256):
-    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(max_rows_in_flight=max_rows))
+    actor.sampler.generator = RolloutGenerator(actor, GenerationSettings(max_rows_in_flight=max_rows))
     return actor
 
 
@@ -86,7 +86,7 @@ def test_other_layers_decode_in_graphs_what_their_modules_do(tiny_hf, tmp_path, 
     actor._sampling_params["use_greedy"] = False
     batch = batch_of(actor, ragged_prompts(8), rollout_id=torch.arange(8)[:, None])
     found = responses_of(actor.infer(batch))
-    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("nemo"))
+    actor.sampler.generator = RolloutGenerator(actor, GenerationSettings("nemo"))
     assert found == responses_of(actor.infer(batch)) and replays
 
 
@@ -121,7 +121,7 @@ def test_a_cache_that_memory_limits_may_change_its_size_between_phases(actor, ti
     actor.infer(batch)
     page = bytes_per_page(actor)
     for num_pages in (20, 20, 19, 18, 22):
-        actor._rollout_generator.release()
+        actor.sampler.generator.release()
         monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device, size=num_pages * page: size)
         assert responses_of(actor.infer(batch)) == expected
 
@@ -155,12 +155,12 @@ def test_weights_that_changed_in_place_or_moved_are_seen_through_captured_graphs
 
     def rollouts(backend):
         if backend == "nemo":
-            ours, actor._rollout_generator = (
-                actor._rollout_generator,
+            ours, actor.sampler.generator = (
+                actor.sampler.generator,
                 RolloutGenerator(actor, GenerationSettings("nemo")),
             )
             found = responses_of(actor.infer(batch_of(actor, prompts)))
-            actor._rollout_generator = ours
+            actor.sampler.generator = ours
             return found
         return responses_of(actor.infer(batch_of(actor, prompts)))
 
@@ -194,7 +194,7 @@ def test_graphs_are_captured_anew_only_if_other_memory_comes_back(actor, monkeyp
     batch = batch_of(actor, ragged_prompts(8))
     expected = responses_of(actor.infer(batch))
     actor.infer(batch)  # what ran for the first time is captured now
-    num_bytes = actor._rollout_generator._engine.micro_batches[0]._cache.num_bytes // 2
+    num_bytes = actor.sampler.generator._engine.micro_batches[0]._cache.num_bytes // 2
     assert num_bytes > 10 * 2**20
     actor.finish_inference()
     if memory == "other":
@@ -224,7 +224,7 @@ def test_memory_that_captured_graphs_hold_is_not_usable(actor, monkeypatch):
     pools, usable = pools_in_use(), usable_memory(device)
     held = held_bytes(pools)
     assert len(pools) == 1 and held > 0
-    actor._rollout_generator._engine.micro_batches[0]._graphs = None
+    actor.sampler.generator._engine.micro_batches[0]._graphs = None
     # the pool still exists, but torch could free it; the graphs' random state, two numbers, went with the graphs
     assert pools_in_use() == set() and usable_memory(device) == pytest.approx(usable + 0.85 * held, abs=2048)
     torch.cuda.empty_cache()

@@ -16,7 +16,7 @@ RUNS_INTERPRETED = True
 def test_responses_to_shared_prompts_and_gradients(tmp_path, record_property, name):
     _, reference, actor = converted = convert_tiny(name, tmp_path)
     actor._sampling_params["use_greedy"], actor._length_params["max_length"] = False, 6
-    actor._rollout_generator._started_engine().micro_batches[0].pacing = pacing_for(True, 0)  # in the interpreter, too
+    actor.sampler.generator._started_engine().micro_batches[0].pacing = pacing_for(True, 0)  # in the interpreter, too
     prompts = [Prompt(torch.arange(1, 1 + length), index=length) for length in (PAGE_SIZE + 9, PAGE_SIZE - 2)]
     actor.prepare_for_inference()
     rollouts = [rollout for batch in actor.roll_out([prompts], 3) for rollout in batch]

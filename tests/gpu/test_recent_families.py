@@ -46,7 +46,7 @@ def errors_of_rollouts(actor, reference) -> list[float]:
     """Per token, of the log-probabilities of responses that share prompts and end at different times."""
     actor._sampling_params |= {"use_greedy": False, "end_strings": list("abcd")}
     actor._length_params["max_length"] = 4 if INTERPRETED else 12
-    micro_batch = actor._rollout_generator._started_engine().micro_batches[0]
+    micro_batch = actor.sampler.generator._started_engine().micro_batches[0]
     micro_batch.pacing, micro_batch._max_rows = pacing_for(True, 0), 4  # in the interpreter, too
     actor.prepare_for_inference()
     prompts = prompts_of([list(range(1, 1 + length)) for length in (PAGE_SIZE + 9, PAGE_SIZE - 2)])

@@ -78,7 +78,7 @@ def test_both_backends_generate_with_them(actor, monkeypatch, log_lines):
     found = {}
     for backend in ("engine", "nemo"):
         generator = RolloutGenerator(actor, GenerationSettings(backend))
-        monkeypatch.setattr(actor, "_rollout_generator", generator)
+        monkeypatch.setattr(actor.sampler, "generator", generator)
         found[backend] = responses_of(actor.infer(batch_of(actor, ragged_prompts(24))))
         assert (generator._engine is not None) == (backend == "engine")
     actor.finish_inference()

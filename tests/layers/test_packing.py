@@ -7,7 +7,6 @@ import itertools
 
 import pytest
 import torch
-from nemo.core.optim.optimizer_with_main_params import MainParamsOptimizerWrapper
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from nemo_aligner.compat.torch import float32_accumulation
@@ -26,7 +25,7 @@ LONGEST = 23
 
 def with_small_packs(actor, tokens_of_a_row: int):
     """The actor, its packs limited to `tokens_of_a_row` per row of a micro-batch, so a small batch makes several."""
-    actor._packed_passes._max_tokens = lambda width: actor.cfg.micro_batch_size * tokens_of_a_row
+    actor.packed_passes._max_tokens = lambda width: actor.cfg.micro_batch_size * tokens_of_a_row
     return actor
 
 
@@ -105,7 +104,7 @@ def test_packs_never_hold_more_than_the_rows_they_stand_for():
 
 def padded_step(actor, *args, **kwargs):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(actor._packed_passes, "settings", TrainingSettings(packing=False))
+        patch.setattr(actor.packed_passes, "settings", TrainingSettings(packing=False))
         patch.setattr(passes, "packed_forward", None)
         return training_step(actor, *args, **kwargs)
 
@@ -145,17 +144,17 @@ def test_packed_equals_padded(actor, monkeypatch, micro_batch_size, num_packs):
     assert max(pack.tokens_1T.size(1) for pack in packs) <= micro_batch_size * ROW_WIDTH
 
 
-def test_gradients_are_sent_with_the_last_pack_alone(llama, monkeypatch):
+def test_gradients_are_sent_with_the_last_pack_alone(tiny_nemo):
     """Replicas may have different numbers of packs: sending with each pack would wait for one that never comes."""
-    optimizer = MainParamsOptimizerWrapper.__new__(MainParamsOptimizerWrapper)
-    optimizer._async_grad_allreduce = optimizer._require_backward_grad_sync = True
-    monkeypatch.setattr(llama, "_optimizer", optimizer)
+    llama = load_actor(tiny_nemo, precision="bf16", megatron_amp_O2=True, rs={"training.max_tokens_per_pack": 9})
+    optimizer = llama.configure_optimizers()
+    optimizer._async_grad_allreduce = True  # as on GPUs with several replicas
     sends = []
     weight = llama.model.embedding.word_embeddings.weight
     hook = weight.register_post_accumulate_grad_hook(lambda _: sends.append(optimizer._require_backward_grad_sync))
-    training_step(llama, make_batch(ROWS), 1)
+    llama.get_loss_and_metrics(make_batch(ROWS), forward_only=False)
     hook.remove()
-    assert sends == [False, False, True]
+    assert len(sends) > 1 and sends == [False] * (len(sends) - 1) + [True]
 
 
 def test_what_the_decoder_is_given(llama, monkeypatch):
@@ -223,10 +222,10 @@ def test_a_pack_holds_twice_a_padded_micro_batch_where_a_token_takes_half(llama,
         return packing.pack_batch(*args, max_tokens=max_tokens, **kwargs)
 
     monkeypatch.setattr(passes, "pack_batch", pack_batch)
-    monkeypatch.delattr(llama._packed_passes, "_max_tokens")
+    monkeypatch.delattr(llama.packed_passes, "_max_tokens")
     for batch in (make_batch(ROWS), make_batch(ROWS, width=30)):
         training_step(llama, batch, 2)
-    monkeypatch.setattr(llama._packed_passes, "settings", TrainingSettings(max_tokens_per_pack=25))
+    monkeypatch.setattr(llama.packed_passes, "settings", TrainingSettings(max_tokens_per_pack=25))
     training_step(llama, make_batch(ROWS), 2)
     assert given == [factor * 2 * LONGEST, factor * 2 * 30, 25]
 
@@ -271,8 +270,8 @@ def test_what_cannot_be_packed_goes_the_padded_way_with_one_line(llama, archives
     assert "WithItsOwnWay.get_actor_forward_output_and_loss_func" in line and "padded" in line
     with monkeypatch.context() as patch:
         patch.setattr(llama, "get_actor_forward_output_and_loss_func", lambda: None, raising=False)
-        assert "get_actor_forward_output_and_loss_func" in llama._packed_passes._unsupported_feature()
-    assert llama._packed_passes._unsupported_feature() is None
+        assert "get_actor_forward_output_and_loss_func" in llama.packed_passes._unsupported_feature()
+    assert llama.packed_passes._unsupported_feature() is None
     for name, value, reason in (
         ("rotary_interleaved", True, "rotary_interleaved"), ("apply_rope_fusion", True, "apply_rope_fusion"),
     ):  # fmt: skip

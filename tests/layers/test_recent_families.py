@@ -43,7 +43,7 @@ def like_a_gpu(converted, monkeypatch):
     actor = converted[2]
     pace(monkeypatch)
     monkeypatch.setattr(scheduler, "MAX_TOKENS_PER_PREFILL", 23)
-    monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings("engine", 5)))
+    monkeypatch.setattr(actor.sampler, "generator", RolloutGenerator(actor, GenerationSettings("engine", 5)))
     actor.prepare_for_inference()
     yield actor
     actor.finish_inference()
@@ -97,10 +97,10 @@ def test_the_modules_decode_the_same_and_so_does_an_engine_with_little_memory(co
     little = 200_000 * (3 if cache_sizes(actor.cfg)[0] > 128 else 1)  # room for at least one sequence
     for backend, memory in (("engine", 2**30), ("nemo", 2**30), ("engine", little)):
         monkeypatch.setattr(micro_batch, "usable_memory", lambda device, memory=memory: memory)
-        monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings(backend)))
+        monkeypatch.setattr(actor.sampler, "generator", RolloutGenerator(actor, GenerationSettings(backend)))
         found.append(responses_of(actor.infer(batch)))
     assert found[0] == found[1] == found[2]
-    cache = actor._rollout_generator._engine.micro_batches[0]._cache
+    cache = actor.sampler.generator._engine.micro_batches[0]._cache
     assert cache.num_bytes + (cache.states.num_bytes if cache.states else 0) <= little
     actor.finish_inference()
 

@@ -64,13 +64,13 @@ def test_tokens_with_a_loss_are_not_shared():
 def test_a_loaded_policy_trains_on_short_rows_in_one_pass(tiny_nemo):
     policy = load_policy(tiny_nemo)
     policy.learn([{"text": f"{number} dogs"} for number in range(12)], ["sleep"] * 12)
-    assert [pack.num_rows for pack in policy._packed_passes._packs] == [12]
+    assert [pack.num_rows for pack in policy.packed_passes._packs] == [12]
 
 
 @pytest.mark.parametrize("window", [None, 9])
 def test_loss_and_gradients_are_those_of_transformers(tiny_hf, tiny_nemo, window):
     actor, batch = load_actor(tiny_nemo, window_size=window and [window - 1, 0]), make_batch(ROWS)
-    assert [pack.sequences.lengths for pack in actor._packed_passes.pack(rows_of(batch), 90, 6)] == [[72, 1, 20, 71, 1]]
+    assert [pack.sequences.lengths for pack in actor.packed_passes.pack(rows_of(batch), 90, 6)] == [[72, 1, 20, 71, 1]]
     theirs = MistralForCausalLM.from_pretrained(tiny_hf, sliding_window=window)  # a Llama with a window
     loss = token_loss(hf_logprobs(theirs, batch["response_tokens"]), batch["mask"])
     assert_same(training_step(actor, batch), hf_training_step(theirs, actor, loss))
@@ -78,7 +78,7 @@ def test_loss_and_gradients_are_those_of_transformers(tiny_hf, tiny_nemo, window
 
 def test_after_an_out_of_memory_error_smaller_packs_give_the_same_gradients(tiny_hf, tiny_nemo):
     actor, batch = load_actor(tiny_nemo), training_rows(mixed_prompts()[1:])
-    actor._packed_passes.affordable_tokens = 1000
+    actor.packed_passes.affordable_tokens = 1000
     theirs = MistralForCausalLM.from_pretrained(tiny_hf, sliding_window=None)
     loss = token_loss(hf_logprobs(theirs, batch["response_tokens"]), batch["mask"])
     errors = Allocations(lambda site, count: site[1].startswith("packed_attention.py") and count >= 1, most=3)
@@ -86,7 +86,7 @@ def test_after_an_out_of_memory_error_smaller_packs_give_the_same_gradients(tiny
     with errors:
         ours = training_step(actor, batch)
     GRADIENT_RESET.reset(token)
-    assert errors.num_failed == 3 and len(actor._packed_passes._packs) > 1
+    assert errors.num_failed == 3 and len(actor.packed_passes._packs) > 1
     assert_same(ours, hf_training_step(theirs, actor, loss))
 
 
@@ -106,13 +106,13 @@ def step_in_layouts(rank, archive):
         sizes = {"tensor_model_parallel_size": tensor_size, "micro_batch_size": 1, "global_batch_size": 8}
         actor, batch = load_actor(archive, 2, **sizes), training_rows(mixed_prompts()[1:])
         own = {name: rows.chunk(2 // tensor_size)[rank // tensor_size] for name, rows in batch.items()}
-        actor._packed_passes.affordable_tokens = 1000
+        actor.packed_passes.affordable_tokens = 1000
         actor.prepare_for_training()
         actor.setup_optimizer_param_groups()
         actor.prepare_for_training_step()
         loss, _ = actor.get_loss_and_metrics(own, forward_only=False)
         actor.finish_training_step()
-        (pack,) = actor._packed_passes._packs
+        (pack,) = actor.packed_passes._packs
         found.append((loss, float(clip_gradients(actor, 1e9)), any(pack.sequences.starts)))
         end_layout()
     return found

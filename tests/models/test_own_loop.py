@@ -164,7 +164,10 @@ def test_infer_does_not_disturb_an_unfinished_iterator(shared):
         return [group[0].response.tolist() for group in groups]
 
     prompts = [{"text": "the " * count} for count in range(1, 6)]
-    expected, groups = tokens(shared.sample(prompts, max_length=9)), shared.sample(prompts, max_length=9)
+    expected, groups = (
+        tokens(shared.sample(prompts, max_length=9, seed=0)),
+        shared.sample(prompts, max_length=9, seed=0),
+    )
     first = next(groups)
     assert max(map(len, responses(shared))) == 4
     assert tokens([first, *groups]) == expected
@@ -279,10 +282,6 @@ def test_adapters_that_cannot_be_added(restore, tmp_path):
     init_peft(other, other.cfg)
     with pytest.raises(ConfigError, match=r"it was trained with lora_tuning\.alpha=12"):
         other.load_adapters(tmp_path / "adapters.nemo")
-    late = restore()
-    late.get_optimizer()
-    with pytest.raises(RuntimeError, match="add them before get_optimizer or learn"):
-        late.add_adapter(LoraPEFTConfig(model.cfg))
 
 
 # Optimizers
@@ -298,7 +297,7 @@ def test_a_loop_with_a_scheduler_equals_torch(restore, tiny_hf, name):
     schedulers = [torch.optim.lr_scheduler.ExponentialLR(each, 0.5) for each in (optimizer, adam)]
     for _ in range(4):
         model.prepare_for_inference()
-        assert (model._adam_state.copies is model.distributed_adam_offload_manager) == name.startswith("mcore")
+        assert (model.learner.placement.copies is model.distributed_adam_offload_manager) == name.startswith("mcore")
         model.finish_inference()
         expected = token_loss(hf_logprobs(reference, BATCH["response_tokens"]), BATCH["mask"])
         assert update(model, optimizer) == pytest.approx(expected.item(), rel=1e-4)
@@ -362,38 +361,29 @@ def test_the_model_resets_the_gradients_that_its_optimizer_holds(restore):
     assert norms[0] == norms[1] > 0
 
 
-def test_the_distributed_optimizer_loses_no_gradients(restore):
-    model = restore(optim={"name": "mcore_distributed_optim"})
-    for call in (model.prepare_for_training_step, lambda: model.get_loss_and_metrics(BATCH, False)):
-        with pytest.raises(RuntimeError, match=r"has not been built; call model\.get_optimizer\(\)"):
-            call()
-    update(model, model.configure_optimizers())
-    with pytest.raises(RuntimeError, match=r"call model\.prepare_for_training_step\(\) before the next backward pass"):
-        model.get_loss_and_metrics(BATCH, False)
-    model.prepare_for_training_step()
-    model.get_loss_and_metrics(BATCH, False)
-    model.prepare_for_training_step()
-    with pytest.raises(RuntimeError, match=r"call optimizer\.zero_grad\(\) before the next backward pass"):
-        model.get_loss_and_metrics(BATCH, False)
-    with pytest.raises(RuntimeError, match="has an optimizer already"):
-        model.configure_optimizers()
+@pytest.mark.parametrize("name", ["adamw", "mcore_distributed_optim"])
+def test_an_optimizer_may_be_built_after_the_backward_pass(restore, name):
+    early, late = (restore(optim={"name": name, **ADAM}) for _ in range(2))
+    early.get_optimizer()
+    for model in (early, late):
+        model.get_loss_and_metrics(BATCH, forward_only=False)
+        model.get_optimizer().step()
+    assert loss_of(late) == pytest.approx(loss_of(early), rel=1e-6)
 
 
 def test_apex_is_named_if_it_is_missing(restore, monkeypatch):
-    monkeypatch.setattr("nemo_aligner.models.nlp.gpt.own_optimizer.APEX", "no_such_extension")
+    monkeypatch.setattr("nemo_aligner.models.nlp.gpt.optimizer_setup.APEX", "no_such_extension")
     with pytest.raises(ConfigError, match="distributed_fused_adam needs Apex"):
         restore(optim={"name": "distributed_fused_adam"}).get_optimizer()
 
 
-def test_after_learn_in_bf16_only_its_optimizer_can_train(restore):
-    model = restore(optim={"name": "adamw", **ADAM}, **BF16)
+@pytest.mark.parametrize("name", ["adamw", "mcore_distributed_optim"])
+def test_learn_and_a_torch_optimizer_can_take_turns_in_bf16(restore, name):
+    model = restore(optim={"name": name, **ADAM}, **BF16)
+    optimizer = torch.optim.AdamW(model.parameters(), **ADAM)
     for _ in range(2):
-        model.learn([{"text": "the"}] * 3, [" fox"] * 3)
-        with pytest.raises(RuntimeError, match="learn has built the model's optimizer"):
-            update(model, torch.optim.AdamW(model.parameters()))
-    optimizer = model.get_optimizer()
-    model.learn([{"text": "the"}], [" fox"])
-    assert update(model, optimizer) > update(model, optimizer) + 0.1
+        assert model.learn([{"text": "the"}], [" fox"]) > model.learn([{"text": "the"}], [" fox"]) + 0.1
+        assert update(model, optimizer) > update(model, optimizer) + 0.1
 
 
 # Batches of the wrong form

@@ -30,7 +30,7 @@ def steps(rank, archive):
             loss, _ = actor.get_loss_and_metrics(make_batch(ROWS * 4), forward_only=False)
             actor.finish_training_step()
             gradients = torch.cat([x.grad.flatten() for x in actor.parameters()]).tolist()
-            found[virtual, size] = loss, gradients, [pack.tokens_1T.size(1) for pack in actor._packed_passes._packs]
+            found[virtual, size] = loss, gradients, [pack.tokens_1T.size(1) for pack in actor.packed_passes._packs]
             end_layout()
     return found
 

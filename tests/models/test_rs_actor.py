@@ -16,7 +16,6 @@ from nemo_aligner.common.device import current_device, on_cpu
 from nemo_aligner.generation.rollouts import RolloutGenerator
 from nemo_aligner.generation.settings import GenerationSettings
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
-from nemo_aligner.optim import gradients
 from nemo_aligner.run.setup import init_using_ptl
 from nemo_aligner.utils.text_generation_utils import TrackLengthGPTModelTextGenerationStrategy
 from tests.support.engine import responses_of
@@ -85,7 +84,7 @@ def test_infer_gives_the_tokens_and_lengths_of_transformers(tiny_nemo, reference
     expected = reference_responses(reference, end_ids)
     actor = load_actor(tiny_nemo, hf_generation_config={"eos_token_id": end_ids})
     if route == "fallback":
-        actor._rollout_generator = RolloutGenerator(actor, GenerationSettings("nemo"))
+        actor.sampler.generator = RolloutGenerator(actor, GenerationSettings("nemo"))
     if route == "overridden generate":
         actor.generate = mock.Mock(wraps=actor.generate)
 
@@ -156,7 +155,7 @@ def test_training_with_offloading_equals_torch_adam(tiny_nemo, reference):
         adam.step()
         adam.zero_grad()
 
-        state = list(gradients.optimizer_of(actor).state_tensors())
+        state = list(actor.learner.kind.state_tensors())
         before = [tensor.clone() for tensor in state]
         for _ in range(2):
             actor.offload_adam_states()
@@ -171,7 +170,7 @@ def test_training_with_offloading_equals_torch_adam(tiny_nemo, reference):
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_the_hooks_move_the_state_and_a_streamed_one_returns_only_for_a_checkpoint(tiny_nemo, is_streamed):
     actor = with_distributed_adam(tiny_nemo, **{"training.stream_adam_states": is_streamed})
-    copies = actor._adam_state.copies
+    copies = actor.learner.placement.copies
 
     def copies_in(*hooks):
         with (

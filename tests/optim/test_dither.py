@@ -109,8 +109,8 @@ def test_apex_rebuilds_the_dithered_master_weights_from_its_remainders():
         SimpleNamespace(fragments=fragments, params_shard=None, param_remainders_shard=remainders),
         SimpleNamespace(fragments=fragments, params_shard=masters, param_remainders_shard=None),
     ]
-    apex = SimpleNamespace(state={"buckets": buckets}, parameter=lambda fragment: weight)
-    ApexOptimizer(SimpleNamespace(_optimizer=apex)).dither(seed=1)
+    apex = SimpleNamespace(param_groups=[], state={"buckets": buckets}, parameter=lambda fragment: weight)
+    ApexOptimizer(SimpleNamespace(get_model_module_list=list), apex).dither(seed=1)
 
     dither_(expected := flat.float(), weight, seed=1)
     rebuilt = (flat[500:].float().view(torch.int32) + remainders[100:1600]).view(torch.float32)

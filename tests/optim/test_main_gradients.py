@@ -74,7 +74,7 @@ def main_gradients(
             raise torch.OutOfMemoryError
 
     numbers = itertools.count()
-    embedding = model._packed_passes._gpt_model.embedding
+    embedding = model.packed_passes._gpt_model.embedding
     if in_backward:
         embedding.register_forward_hook(lambda _, __, output: output.register_hook(run_out_of_memory) and None)
     else:
@@ -87,7 +87,7 @@ def main_gradients(
     if not model.use_mcore_dist_optim:  # with it, each replica holds only a part of the sum
         gradients = [parameter.grad.numpy().copy() for parameter in model._optimizer.get_parameters_with_grad()]
     return (
-        len(model._packed_passes.pack(rows_of(share), 12, get_num_microbatches())),
+        len(model.packed_passes.pack(rows_of(share), 12, get_num_microbatches())),
         clip_gradients(model, 1e9),
         gradients,
     )

@@ -8,6 +8,8 @@ import torch
 from nemo_aligner.optim.apex import ApexOptimizer
 from nemo_aligner.optim.plain import PlainOptimizer
 
+NO_MODEL = SimpleNamespace(get_model_module_list=list)
+
 
 class FakeOffload:
     def __init__(self, calls: list):
@@ -35,9 +37,11 @@ def bucket(number: int) -> SimpleNamespace:
 def test_buckets_are_stepped_one_at_a_time_where_they_are_away(calls):
     offload = FakeOffload(calls)
     optimizer = SimpleNamespace(
-        state={"buckets": [bucket(number) for number in range(4)]}, _local_step=lambda ids: calls.append(("step", ids))
+        param_groups=[],
+        state={"buckets": [bucket(number) for number in range(4)]},
+        _local_step=lambda ids: calls.append(("step", ids)),
     )
-    ApexOptimizer(SimpleNamespace(_optimizer=optimizer)).complete(offload, streams_state=True)
+    ApexOptimizer(NO_MODEL, optimizer).complete(offload, streams_state=True)
     optimizer._local_step([1, 3])
     assert calls == [("step", [1, 3])]
     offload.num_bytes_away = 1
@@ -50,6 +54,6 @@ def test_buckets_are_stepped_one_at_a_time_where_they_are_away(calls):
 
 
 def test_another_optimizer_is_refused(calls):
-    model = SimpleNamespace(_optimizer=torch.optim.AdamW([torch.zeros(1)]))
+    optimizer = torch.optim.AdamW([torch.zeros(1)])
     with pytest.raises(ValueError, match=r"needs a distributed optimizer .* not AdamW"):
-        PlainOptimizer(model).complete(FakeOffload(calls), streams_state=True)
+        PlainOptimizer(NO_MODEL, optimizer).complete(FakeOffload(calls), streams_state=True)

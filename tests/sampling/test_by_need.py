@@ -56,8 +56,8 @@ def everything(actor, prompts):
 
 
 def with_rows(actor, max_rows: int):
-    actor._rollout_generator.release()
-    actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(max_rows_in_flight=max_rows))
+    actor.sampler.generator.release()
+    actor.sampler.generator = RolloutGenerator(actor, GenerationSettings(max_rows_in_flight=max_rows))
     return actor
 
 
@@ -94,7 +94,7 @@ def test_and_with_hardly_any_memory_and_a_host_that_lags_behind(actor, prompts, 
     monkeypatch.setattr(micro_batch_module, "usable_memory", lambda device: (num_pages + 1) * page)
     rollouts = by_need(phase_of(with_rows(actor, 8), SlowReward()), prompts)
     assert accepted(rollouts) == accepted(everything) and waited
-    schedule = actor._rollout_generator._engine.micro_batches[0]._scheduler
+    schedule = actor.sampler.generator._engine.micro_batches[0]._scheduler
     assert schedule.blocks.num_free == num_pages
 
 

@@ -26,7 +26,7 @@ def generating(actor, monkeypatch):
     """generating(backend, max_rows) -> the actor with these settings and its own engine."""
 
     def change(backend="engine", max_rows=256):
-        monkeypatch.setattr(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings(backend, max_rows)))
+        monkeypatch.setattr(actor.sampler, "generator", RolloutGenerator(actor, GenerationSettings(backend, max_rows)))
         return actor
 
     return change
@@ -61,5 +61,5 @@ def ids_with(characters: str, tokenizer) -> set[int]:
 
 
 def bytes_per_page(actor) -> int:
-    cache = actor._rollout_generator._engine.micro_batches[0]._cache
+    cache = actor.sampler.generator._engine.micro_batches[0]._cache
     return cache.num_bytes // (cache.num_pages + 1)

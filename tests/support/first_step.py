@@ -39,16 +39,15 @@ class Step:
         save_tiny_llama(folder / "hf", num_hidden_layers=len(model.get("hybrid_override_pattern", ".")), **model)
         archive, self.backend = convert_on_cpu(folder / "hf", folder / "model.nemo"), backend
         self.actor = load_actor(archive, rs={**RS, **rs}, micro_batch_size=2, global_batch_size=8)
-        self.actor.setup_optimizer_param_groups()
         self.start = [each.detach().clone() for each in self.actor.parameters()]
 
     def trainer(self, rollout_dir=None) -> RSTrainer:
         actor = self.actor
         for parameter, start in zip(actor.parameters(), self.start, strict=True):
             parameter.data.copy_(start)
-        actor._rollout_generator = RolloutGenerator(actor, GenerationSettings(self.backend, 8))
-        actor._packed_passes = PackedPasses(actor, actor._packed_passes.settings)
-        actor._optimizer = torch.optim.SGD(actor.parameters(), lr=1.0)
+        actor.sampler.generator = RolloutGenerator(actor, GenerationSettings(self.backend, 8))
+        actor.packed_passes = PackedPasses(actor, actor.packed_passes.settings)
+        optimizer = torch.optim.SGD(actor.parameters(), lr=1.0)
         loop = {
             "max_epochs": 1, "max_steps": 1, "val_check_interval": 0, "save_interval": 0, "model_gbs": 8,
             "gradient_clip_val": 1e9, "model_mbs": 2, "rollout_batch_seq_length": None,
@@ -56,7 +55,7 @@ class Step:
         cfg = OmegaConf.create({"model": {"seed": 5, "data": {"num_workers": 0}}})
         loader = build_dataloader(cfg, Prompts(PROMPTS, ()), 0, 4, 4, collate_fn=identity_collate, load_gbs=False)
         trainer = RSTrainer(
-            OmegaConf.create(loop), actor, actor._optimizer, SimpleNamespace(step=lambda: None), loader, loader,
+            OmegaConf.create(loop), actor, optimizer, SimpleNamespace(step=lambda: None), loader, loader,
             Logger(), Checkpoints([]), Timer(None), 3, 2,
             PythonRewardModel(load_reward_function(f"{__name__}.reward"), actor.tokenizer), rollout_dir,
         )  # fmt: skip

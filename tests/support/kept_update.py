@@ -4,7 +4,7 @@ import torch
 from megatron.core import parallel_state
 from omegaconf import OmegaConf
 
-from nemo_aligner.optim.gradients import configure_batch_sizes
+from nemo_aligner.optim.learner import configure_batch_sizes
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.run.setup import init_using_ptl
 from tests.support.tiny import load_actor

@@ -27,8 +27,8 @@ from megatron.core.models.gpt import GPTModel  # noqa: E402
 from omegaconf import OmegaConf  # noqa: E402
 
 from nemo_aligner.compat import cpu  # noqa: E402
+from nemo_aligner.generation.request import SamplingRequest  # noqa: E402
 from nemo_aligner.generation.rollouts import RolloutGenerator  # noqa: E402
-from nemo_aligner.generation.sampling import random_streams  # noqa: E402
 from nemo_aligner.generation.settings import GenerationSettings  # noqa: E402
 from nemo_aligner.layers.config import GPTConfig  # noqa: E402
 from nemo_aligner.layers.packed_forward import packed_forward  # noqa: E402
@@ -84,10 +84,7 @@ class Policy(AlignableGenerativeInterface):
         self._key = (self.cfg.seed, *key)
 
     def begin_rollouts(self, batches, needs, check=None):
-        def random_numbers(prompt, number):
-            return random_streams(self._key, [(prompt.index, number)], MAX_LENGTH)[0]
-
-        return self._rollouts.begin(needs, random_numbers)
+        return self._rollouts.begin(needs, SamplingRequest(self.sampling_params, MAX_LENGTH, 0, self._key))
 
     def infer(self, batch):
         raise NotImplementedError

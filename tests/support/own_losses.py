@@ -26,6 +26,17 @@ class Clipped(MegatronGPTRSModel):
         return losses, {"clipped": is_clipped.float().mean()}
 
 
+class Balance(MegatronGPTRSModel):
+    """A loss with a learned scalar, as trajectory balance has."""
+
+    def __init__(self, cfg, trainer):
+        super().__init__(cfg, trainer)
+        self.log_z = torch.nn.Parameter(torch.zeros(()))
+
+    def token_losses(self, logprobs, columns):
+        return (self.log_z + logprobs) ** 2
+
+
 def batch_with_columns(hf_model) -> dict[str, torch.Tensor]:
     """Ratios of e^-0.5, 1 and e^0.5 with advantages of both signs, so that each branch of the clipping is taken."""
     batch = make_batch(ROWS, width=25)

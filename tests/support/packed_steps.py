@@ -25,7 +25,7 @@ SETTINGS = {"micro_batch_size": 2, "global_batch_size": 8}
 
 def training_step(actor, packing: bool):
     """(loss, {parameter: gradient}) of one training step without its update."""
-    actor._packed_passes.settings = TrainingSettings(
+    actor.packed_passes.settings = TrainingSettings(
         packing=packing, max_tokens_per_pack=2 * ROW_WIDTH if packing else None
     )
     actor.zero_grad()

@@ -67,7 +67,7 @@ def sampling_by(actor, route: str, max_rows: int | None = None):
         pacing = replace(pacing_for(has_kernels=True, weight_bytes=0), prefill_step=16, least_saved=32)
     with (
         mock.patch.object(micro_batch, "pacing_for", lambda *args: pacing),
-        mock.patch.object(actor, "_rollout_generator", RolloutGenerator(actor, GenerationSettings("engine", max_rows))),
+        mock.patch.object(actor.sampler, "generator", RolloutGenerator(actor, GenerationSettings("engine", max_rows))),
         mock.patch.dict(actor._length_params, max_length=max_length),
         mock.patch.dict(actor._sampling_params, use_greedy=False),
     ):

@@ -31,12 +31,31 @@ def test_greedy_responses_are_those_of_transformers(tmp_path):
         )
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("model_type", by_tier(list(FAMILIES), quick=["llama"], slow=["gemma3_text"]))
+def test_the_gradient_on_a_chat_equals_that_of_transformers(tmp_path, model_type, dtype):
+    policy = tiny_policy(folder=tmp_path, model_type=model_type, dtype=dtype, initializer_range=0.05).eval()
+    chat = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Good morning"}]
+    tokens = torch.tensor([policy.tokenizer.tokenizer.apply_chat_template(chat)["input_ids"]])
+    policy.get_loss_and_metrics({"response_tokens": tokens, "mask": torch.ones_like(tokens[:, 1:])}, forward_only=False)
+    hf_model = AutoModelForCausalLM.from_pretrained(tmp_path, attn_implementation="eager")
+    hf_model(tokens, labels=tokens).loss.backward()
+    ours = policy.model.embedding.word_embeddings.weight
+    theirs = hf_model.get_input_embeddings().weight.grad
+    assert ours.dtype == dtype and 0 in tokens[0, :-1]
+    assert (ours.grad.cpu() - theirs).norm() <= (1e-4 if dtype == torch.float32 else 0.15) * theirs.norm()
+
+
 def test_each_policy_is_new_and_can_chat():
     first = tiny_policy(None, "model.rs.length_params.max_length=3")
-    before = first.respond(["Hello?"], n=2)
+    before = first.respond(["Hello?"], seed=0, n=2)
     assert first.learn(["Hello?"], ["Hi."], lr=0.1) > 0
-    assert tiny_policy(None, "model.rs.length_params.max_length=3").respond(["Hello?"], n=2) == before
-    assert first.respond(["Hello?"], n=2) != before != tiny_policy(seed=1).respond(["Hello?"], n=2, max_length=3)
+    assert tiny_policy(None, "model.rs.length_params.max_length=3").respond(["Hello?"], seed=0, n=2) == before
+    assert (
+        first.respond(["Hello?"], seed=0, n=2)
+        != before
+        != tiny_policy(seed=1).respond(["Hello?"], seed=0, n=2, max_length=3)
+    )
 
 
 def test_saving_a_model_leaves_the_random_generator_alone(tmp_path):
@@ -48,6 +67,8 @@ def test_saving_a_model_leaves_the_random_generator_alone(tmp_path):
 def test_mistakes():
     with pytest.raises(ValueError, match=r"'gemma3' must be one of .*gemma3_text"):
         tiny_policy(model_type="gemma3")
+    with pytest.raises(ValueError, match=r"dtype='bf16' must be torch\.float32 or torch\.bfloat16"):
+        tiny_policy(dtype="bf16")
     with pytest.raises(TypeError, match="a llama model has no key 'num_layers'"):
         tiny_policy(num_layers=2)
     with pytest.raises(TypeError, match="model_class must be a subclass of MegatronGPTRSModel, not 'trainer"):

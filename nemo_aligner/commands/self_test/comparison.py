@@ -13,6 +13,7 @@ from nemo_aligner.convert.families import FAMILIES
 from nemo_aligner.convert.fused_experts import unfused
 from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.data.rollout import Rollout, RolloutBatch
+from nemo_aligner.generation.sampling import random_streams
 
 # One prompt is longer than a page of the KV cache, and the responses to the other cross into a second page.
 PROMPTS = ("THE QUICK BROWN FOX JUMPS OVER THE LAZY DOG, WHICH SLEEPS IN THE SUN.", "0123456789" * 6 + "ab")
@@ -124,12 +125,12 @@ def _error_of_draws(policy: Any, rollouts: Sequence[Rollout], probabilities: Seq
     For each token, this is the distance of the uniform random number that drew it from the token's interval of the
     reference CDF. It is 0 if the reference would have drawn the same token.
     """
-    policy.seed_sampling(0)  # the streams from which `compare` has sampled
+    key = policy.randomness.key_of(0)  # of the streams from which `compare` has sampled
     distances = []
     for rollout, of_tokens in zip(rollouts, probabilities, strict=True):
         allowed = of_tokens[:, : policy.tokenizer.vocab_size].double()
         ends = torch.nn.functional.pad((allowed / allowed.sum(1, keepdim=True)).cumsum(1), (1, 0))
         low, high = (ends.gather(1, rollout.response[:, None] + shift)[:, 0] for shift in (0, 1))
-        uniform = policy._random_streams.draw([(rollout.prompt.index, rollout.number)], len(low))[0]
+        uniform = random_streams(key, [(rollout.prompt.index, rollout.number)], len(low))[0]
         distances.append(torch.maximum(low - uniform, uniform - high).clamp(min=0))
     return torch.cat(distances).mean().item()

@@ -22,10 +22,8 @@ def apply() -> None:
         for group in optim_state_dict["param_groups"]:
             states = [states_of.get(param_id, {}) for param_id in group["params"]]
             steps = {float(state.pop("step")) for state in states if "step" in state}
-            if len(steps) > 1:
-                raise ValueError(f"parameters of one group have taken different numbers of optimizer steps: {steps}")
             if steps:
-                group["step"] = steps.pop()
+                group["step"] = max(steps)  # a parameter that has been frozen has taken fewer
         shard_state(optim_state_dict, id_to_sharded_param_map, exclude_keys)
 
     nlp_overrides.optim_state_to_sharding_state = optim_state_to_sharding_state
@@ -52,4 +50,5 @@ def _move_steps_to_state(optimizer, state_dict: dict) -> None:
     for group in state_dict["param_groups"]:
         step = group.pop("step", None)
         for param_id in group["params"] if step is not None else []:
-            state_dict["state"][param_id]["step"] = torch.tensor(step, dtype=torch.float32)
+            if param_id in state_dict["state"]:  # a frozen parameter may have none
+                state_dict["state"][param_id]["step"] = torch.tensor(step, dtype=torch.float32)

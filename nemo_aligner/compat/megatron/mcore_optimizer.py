@@ -5,13 +5,10 @@ can read, and a megatron-core that accepts torch's Adam.
 """
 
 import functools
-import importlib
-
-import torch
-from megatron.core import parallel_state
 
 
 def apply() -> None:
+    from megatron.core.distributed import DistributedDataParallel
     from megatron.core.optimizer import distrib_optimizer
     from nemo.core.optim.mcore_optim import McoreDistributedOptimizer
 
@@ -21,9 +18,7 @@ def apply() -> None:
     McoreDistributedOptimizer.step = _step
     McoreDistributedOptimizer.sharded_state_dict = _sharded_state_dict
     McoreDistributedOptimizer.load_state_dict = _load_state_dict
-    # the package has a function of the module's name
-    module = importlib.import_module("megatron.core.distributed.finalize_model_grads")
-    module._allreduce_layernorm_grads = _all_reduce_partial_gradients
+    _allow_freezing(DistributedDataParallel)
     _match_groups(distrib_optimizer.DistributedOptimizer)
     if not distrib_optimizer.HAVE_APEX_OR_TE:
         _allow_torch_adam(distrib_optimizer)
@@ -62,21 +57,19 @@ def _load_state_dict(self, state_dict) -> None:
     self.mcore_optimizer.load_state_dict(state_dict)
 
 
-def _all_reduce_partial_gradients(model: list[torch.nn.Module], config) -> None:
-    """Add up gradients of which every tensor-parallel rank has a part, as the parameter's mark says.
+def _allow_freezing(cls) -> None:
+    """The hook that waits for a module's all-gather asserts that no parameter has been frozen since the set-up."""
 
-    megatron-core also goes by names, and adds up those of norms whose weights are split over the ranks.
-    """
-    if parallel_state.get_tensor_model_parallel_world_size() == 1:
-        return
-    parameters = (parameter for chunk in model for parameter in chunk.parameters())
-    marked = [x for x in parameters if x.requires_grad and getattr(x, "sequence_parallel", False)]
-    if marked:
-        gradients = [parameter.main_grad for parameter in marked]
-        whole = torch.cat([gradient.flatten() for gradient in gradients])
-        torch.distributed.all_reduce(whole, group=parallel_state.get_tensor_model_parallel_group())
-        parts = whole.split([gradient.numel() for gradient in gradients])
-        torch._foreach_copy_(gradients, [x.view_as(to) for x, to in zip(parts, gradients, strict=True)])
+    def make_forward_pre_hook(self):
+        def wait_for_parameters(module, *unused):
+            skips_next = self.ddp_config.align_param_gather or self.overlap_param_gather_with_optimizer_step
+            for parameter in module.parameters(recurse=False):
+                if parameter in self.param_to_bucket_group:
+                    self.param_to_bucket_group[parameter].finish_param_sync(skip_next_bucket_dispatch=skips_next)
+
+        return wait_for_parameters
+
+    cls._make_forward_pre_hook = make_forward_pre_hook
 
 
 def _match_groups(cls) -> None:

@@ -25,6 +25,7 @@ def apply() -> None:
         nlp_adapter_mixins.swap_mcore_mixin = mixins.swap_mcore_mixin
         peft_config.MCoreSelfAttentionMixin = mixins.MCoreSelfAttentionMixin
         peft_config.MCoreMLPMixin = mixins.MCoreMLPMixin
+        peft_config.MCoreSequentialMLPMixin = mixins.MCoreSequentialMLPMixin
     _normalize_heads(peft_config.MCoreSelfAttentionMixin)
     for mixin in (peft_config.MCoreSelfAttentionMixin, peft_config.MCoreMLPMixin):
         mixin.class_without_adapters = mixin.__bases__[0]

@@ -65,18 +65,16 @@ class _LinearWithGradients(torch.autograd.Function):
     """Differentiable `linear`, whose gradients use the same operator."""
 
     @staticmethod
-    def forward(ctx, x, weight_OI, bias_O):
-        ctx.save_for_backward(x, weight_OI)
+    def forward(ctx, x_MI, weight_OI, bias_O):
+        ctx.save_for_backward(x_MI, weight_OI)
         ctx.has_bias = bias_O is not None
-        return linear(x.flatten(0, -2), weight_OI, bias_O).unflatten(0, x.shape[:-1])
+        return linear(x_MI, weight_OI, bias_O)
 
     @staticmethod
     @torch.autograd.function.once_differentiable
-    def backward(ctx, grad):
-        x, weight_OI = ctx.saved_tensors
-        x_MI, grad_MO = x.flatten(0, -2), grad.flatten(0, -2)
-        grad_x = matmul(grad_MO, weight_OI).view_as(x)
-        return grad_x, matmul(grad_MO.t(), x_MI), grad_MO.sum(0) if ctx.has_bias else None
+    def backward(ctx, grad_MO):
+        x_MI, weight_OI = ctx.saved_tensors
+        return matmul(grad_MO, weight_OI), matmul(grad_MO.t(), x_MI), grad_MO.sum(0) if ctx.has_bias else None
 
 
 def use_in_megatron() -> None:
@@ -94,7 +92,8 @@ def use_in_megatron() -> None:
             return megatron_linear(
                 input, weight, bias, gradient_accumulation_fusion, sequence_parallel, *args, **kwargs
             )
-        return _LinearWithGradients.apply(input, weight, bias)
+        # Reshaped outside the function, because autograd forbids in-place changes to a view that it returns.
+        return _LinearWithGradients.apply(input.flatten(0, -2), weight, bias).unflatten(0, input.shape[:-1])
 
     linear_with_gradients.__module__ = __name__
     layers.linear_with_grad_accumulation_and_async_allreduce = linear_with_gradients

@@ -45,6 +45,7 @@ from nemo_aligner.convert.tensor_map import TensorMap
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.config import ADDED_SETTINGS
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import FILES, MEMBER, fix_tokenizer_files, pack_tokenizer
+from nemo_aligner.models.nlp.gpt.lora_base import check_same_base, sample_of_archive
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_model, stored_lora_config
 
 # Settings of a reward model's head that a Hugging Face head lacks, and their values without effect.
@@ -175,12 +176,13 @@ def hf_tensors(
         ConfigError: if the adapters do not belong to this model.
     """
     cfg, updates = archive.config(), {}
+    stored = StoredTensors(archive.folder, cfg.num_layers, archive.where)
     if lora_path is not None:
         trained, where = stored_lora_config(lora_path, key="--lora"), f"--lora: {lora_path}"
         check_same_model(trained, cfg, where)
         _check_changed_base(trained, cfg, where)
+        check_same_base(trained, cfg, sample_of_archive(stored, cfg.num_layers), where)
         updates = lora_updates(lora_path, key="--lora")
-    stored = StoredTensors(archive.folder, cfg.num_layers, archive.where)
     return _tensors(stored, cfg, vocab_size, family, updates, cast)
 
 

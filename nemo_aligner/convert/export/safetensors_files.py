@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from nemo_aligner.checkpoint.hf_weights.files import DTYPES
-from nemo_aligner.errors import ConfigError
+from nemo_aligner.errors import ConfigError, NotFinite
 
 # transformers' own limit, and its names for the files
 MAX_FILE_BYTES = 5 * 10**9
@@ -36,6 +36,7 @@ def write_sharded(
 
     Raises:
         ConfigError: naming a tensor that is missing, superfluous or of another shape.
+        NotFinite: naming a tensor with NaN.
     """
     dtypes = dtype if isinstance(dtype, Mapping) else dict.fromkeys(shapes, dtype)
     files = _split(shapes, dtypes)
@@ -53,6 +54,8 @@ def write_sharded(
                 raise ConfigError(
                     f"the weights hold {tensor_name} of shape {tuple(tensor.shape)}, which no such model has"
                 )
+            if has_nan(tensor):
+                raise NotFinite(f"{tensor_name} has NaN weights, so nothing is exported; export an earlier checkpoint")
             missing.remove(tensor_name)
             file, offset = places[tensor_name]
             file.seek(offset)
@@ -65,6 +68,12 @@ def write_sharded(
         total = sum(shape.numel() * dtypes[tensor].itemsize for tensor, shape in shapes.items())
         index = {"metadata": {"total_size": total}, "weight_map": weight_map}
         (folder / f"{name}.safetensors.index.json").write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+
+
+def has_nan(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor of 16 bits or more has a NaN, without a temporary tensor of its size."""
+    is_checkable = tensor.is_floating_point() and tensor.element_size() > 1 and tensor.numel() > 0
+    return is_checkable and bool(tensor.max().isnan())
 
 
 def _split(shapes: Mapping[str, torch.Size], dtypes: Mapping[str, torch.dtype]) -> list[dict[str, torch.Size]]:

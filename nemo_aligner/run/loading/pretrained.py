@@ -1,7 +1,6 @@
 """The model that a user names, as the `.nemo` archive that all else reads."""
 
 import contextlib
-import tarfile
 import tempfile
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -63,16 +62,6 @@ def as_archive(model: str | Path, options: ModelOptions = NO_OPTIONS, precision:
         with waiting(f"converting {model}"):
             _convert(path, archive, precision, options)
         yield archive
-
-
-def drop_weights(archive: Path) -> None:
-    """Leave nothing but the config and the tokenizer in an archive."""
-    smaller = archive.with_suffix(".smaller")
-    with tarfile.open(archive) as source, tarfile.open(smaller, "w") as target:
-        for member in source:
-            if member.isreg() and "model_weights" not in member.name:
-                target.addfile(member, source.extractfile(member))
-    smaller.replace(archive)
 
 
 def archive_for_run(model: str | Path, run: Path, options: ModelOptions = NO_OPTIONS) -> Path:

@@ -6,15 +6,20 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
+from nemo.collections.nlp.models.language_modeling.megatron_base_model import MegatronBaseModel
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from nemo_aligner.common.log import log
 from nemo_aligner.common.settings import check_multiple, misspelt, value_at
 from nemo_aligner.compat.nemo import virtual_stages
+from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.generation.ends import check_end_strings
 from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
+from nemo_aligner.models.nlp.gpt.hf_tokenizer import build_packed_tokenizer, set_end_ids
 from nemo_aligner.models.nlp.gpt.inference_mode import fill_missing_keys, switch_off_O2_in_float32
 from nemo_aligner.models.nlp.gpt.lora_settings import SECTION
+from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.settings import LoraSettings
 from nemo_aligner.rewards.private_options import hidden_in
 
@@ -67,6 +72,17 @@ def _check_before_build(cfg: DictConfig, world_size: int) -> None:
     check_multiple({"model.global_batch_size": cfg.global_batch_size}, sizes)
 
 
+def build_tokenizer(policy: Policy) -> None:
+    """Give the policy its tokenizer, and check the settings that depend on it before NeMo builds the layers."""
+    if policy.cfg.tokenizer.get("files") is None:
+        MegatronBaseModel._build_tokenizer(policy)
+    else:
+        policy.tokenizer = build_packed_tokenizer(policy)
+    set_end_ids(policy.tokenizer, policy.cfg)
+    log.info(beginning_in_words(policy.tokenizer))
+    read_rs(policy.cfg, policy.tokenizer)
+
+
 def _defaults_of(section: Any) -> dict[str, Any]:
     """Return the values that gpt_rs_actor.yaml has for a section's type; empty `examples` keep a field out of it."""
     fields = {name: field for name, field in section.__pydantic_fields__.items() if field.examples != []}
@@ -89,20 +105,18 @@ def values_at(cfg: DictConfig, keys: Iterable[str]) -> dict[str, Any]:
 
 def check_unchanged(cfg: DictConfig, as_read: Mapping[str, Any]) -> None:
     """Raise ConfigError if a setting differs from `as_read`, an earlier result of `values_at`."""
-    for key in changes(as_read, values_at(cfg, as_read)):
+    for key in (key for key, value in as_read.items() if value_at(cfg, key) != value):
         advice = "set the rate in the optimizer's param_groups" if key == "optim" else "set it before loading the model"
         raise ConfigError(f"model.{key} has changed, but it is read only once; {advice}")
 
 
-def read_rs(cfg: DictConfig, tokenizer: Any, earlier: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def read_rs(cfg: DictConfig, tokenizer: Any) -> dict[str, Any]:
     """Return plain copies of `sampling_params` and `length_params` in `cfg.rs`.
 
     Raises:
-        ConfigError: for a wrong key or value. An `earlier` result is not checked again.
+        ConfigError: for a wrong key or value.
     """
     values = values_at(cfg.rs, ("sampling_params", "length_params"))
-    if values == earlier:
-        return values
     for key, meant in misspelt(values["sampling_params"], _defaults_of(SamplingSettings)):
         advice = f"did you mean {meant}?" if meant else f"there are {', '.join(_defaults_of(SamplingSettings))}"
         raise ConfigError(f"model.rs.sampling_params.{key} is not a known key; {advice}")
@@ -113,6 +127,45 @@ def read_rs(cfg: DictConfig, tokenizer: Any, earlier: Mapping[str, Any] | None =
     return values
 
 
-def changes(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the entries of `now` that differ from `earlier`."""
-    return {key: copy.deepcopy(value) for key, value in now.items() if key not in earlier or value != earlier[key]}
+class SectionView(dict):
+    """A section of the config as a plain dict, as NeMo-Aligner's actor has them. Setting a key changes the config.
+
+    Args:
+        changes: what replaces some of the section's values at the moment.
+    """
+
+    def __init__(self, section: DictConfig, changes: Mapping[str, Any]):
+        values: Any = OmegaConf.to_container(section, resolve=True)
+        super().__init__(values, **changes)
+        self._section = section
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value)
+        with open_dict(self._section):
+            self._section[key] = value
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        for key, value in dict(*args, **kwargs).items():
+            self[key] = value
+
+    def __reduce__(self) -> tuple:
+        return dict, (dict(self),)  # a copy is not tied to the config
+
+
+class SectionAttribute:
+    """The policy's attribute for `rs.sampling_params` or `rs.length_params`, whose only store is the config."""
+
+    def __init__(self, name: str):
+        self._name = name
+
+    def __get__(self, policy: Policy | None, owner: type | None = None) -> Any:
+        if policy is None:
+            return self
+        changes = policy.sampler.changes
+        if self._name == "sampling_params":
+            return SectionView(policy.cfg.rs.sampling_params, changes.get("params", {}))
+        lengths = {key: changes[key] for key in ("max_length", "min_length") if key in changes}
+        return SectionView(policy.cfg.rs.length_params, lengths)
+
+    def __set__(self, policy: Policy, values: Mapping[str, Any]) -> None:
+        policy.cfg.rs[self._name] = dict(values)

@@ -1,6 +1,6 @@
 """The settings of `load_policy` that `respond`, `sample` and `learn` follow."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import get_args
 
@@ -22,7 +22,6 @@ _OF_RUNS = (
     "pretrained_checkpoint",
     "model.rs",
     "model.data",
-    "model.optim.sched",
 )
 _USED = (
     *(
@@ -44,24 +43,35 @@ _ARGUMENTS = {
     "trainer.rs.gradient_clip_val": "give learn the argument max_norm",
     "model.rs.environment": "give respond or sample the arguments environment, tools, max_turns and tools_timeout_s",
     "model.rs.num_rollouts_per_prompt": "give respond or sample the argument n",
-    "model.optim.sched": "give learn the argument lr",
     "model.data.seq_length": "give respond or sample the argument max_length",
 }
 UNUSED_PARAMS = ("add_BOS", "all_probs", "compute_logprob")  # NeMo's, among the sampling parameters
+_DEFAULT_LENGTHS = {"max_length": 256, "min_length": 0}
 
 
 @dataclass(frozen=True)
 class DirectSettings:
-    """The response lengths and the prompt format that a policy's `respond`, `sample` and `learn` use.
+    """What a policy's `respond`, `sample` and `learn` use apart from its config.
 
     Attributes:
-        max_length, min_length: tokens of a response; an argument `max_length` replaces the first.
+        unchosen_lengths: the entries of `rs.length_params` that are a run's defaults, which nobody has chosen.
         form: how prompts are read.
     """
 
-    max_length: int = 256
-    min_length: int = 0
+    unchosen_lengths: Mapping[str, int]
     form: RecordForm = AS_IT_IS
+
+    @classmethod
+    def without(cls, given: Container[str], lengths: Mapping[str, int]) -> "DirectSettings":
+        """Return the settings for the section `lengths`, in which only the keys in `given` were chosen."""
+        return cls({name: lengths[name] for name in _DEFAULT_LENGTHS if name not in given})
+
+    def lengths(self, configured: Mapping[str, int]) -> dict[str, int]:
+        """Return `max_length` and `min_length`: those that a script has put into the config, or else 256 and 0."""
+        return {
+            name: default if configured[name] == self.unchosen_lengths.get(name) else configured[name]
+            for name, default in _DEFAULT_LENGTHS.items()
+        }
 
     @classmethod
     def of(cls, model: DictConfig, overrides: Sequence[str]) -> "DirectSettings":
@@ -75,9 +85,7 @@ class DirectSettings:
         """
         if (normalization := model.rs.get("loss_normalization")) not in (None, *get_args(LossNormalization)):
             raise ConfigError(f"model.rs.loss_normalization: {normalization!r} is neither global_batch nor micro_batch")
-        parsed = OverridesParser.create().parse_overrides(list(overrides))
-        parsed = [each for each in parsed if not each.is_delete()]
-        keys = dict.fromkeys(key for each in parsed for key, _ in leaves(each.value(), each.key_or_group))
+        keys = keys_of(overrides)
         if model.peft.peft_scheme != "lora" and any(_is_within(key, "model.peft.lora_tuning") for key in keys):
             raise ConfigError("model.peft.lora_tuning has no effect without model.peft.peft_scheme=lora; add that")
         is_longrope = (model.get("rope_scaling") or {}).get("rope_type") == "longrope"  # the length picks its factors
@@ -86,9 +94,16 @@ class DirectSettings:
             advice = next((f"; {text}" for section, text in _ARGUMENTS.items() if _is_within(key, section)), "")
             if (_is_within(key, *_OF_RUNS) and not _is_within(key, *used)) or key.endswith(UNUSED_PARAMS):
                 log.warning(f"load_policy: {key} has no effect on respond, sample or learn{advice}")
-        given = (name for name in ("max_length", "min_length") if f"{_LENGTHS}.{name}" in keys)
-        lengths = {name: model.rs.length_params[name] for name in given}
-        return cls(**lengths, form=replace(RecordForm.of(model.data), keeps_originals=False))
+        given = [key.removeprefix(f"{_LENGTHS}.") for key in keys]
+        form = replace(RecordForm.of(model.data), keeps_originals=False)
+        return replace(cls.without(given, model.rs.length_params), form=form)
+
+
+def keys_of(overrides: Sequence[str]) -> list[str]:
+    """Return the dotted keys that these overrides set."""
+    parsed = OverridesParser.create().parse_overrides(list(overrides))
+    parsed = [each for each in parsed if not each.is_delete()]
+    return list(dict.fromkeys(key for each in parsed for key, _ in leaves(each.value(), each.key_or_group)))
 
 
 def _is_within(key: str, *sections: str) -> bool:

@@ -1,8 +1,9 @@
-"""Converts between the texts of `respond`, `sample` and `learn`, and the tokens of the policy."""
+"""The policy's `respond`, `sample` and `learn`, which take texts and keywords in place of tokens and a config."""
 
 import inspect
 import operator
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 import torch
 from nemo.collections.common.tokenizers.tokenizer_spec import TokenizerSpec
@@ -20,6 +21,10 @@ from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
 from nemo_aligner.generation.targets import Targets
 from nemo_aligner.models.nlp.gpt.direct_settings import UNUSED_PARAMS
+from nemo_aligner.models.nlp.gpt.inference_mode import Modes
+from nemo_aligner.models.nlp.gpt.module_tree import all_modules
+from nemo_aligner.models.nlp.gpt.protocol import Policy
+from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.rewards.texts import text_columns, with_reasoning
 
 
@@ -66,24 +71,54 @@ def _with_one_tag(text: str) -> str:
     return text.lstrip().removeprefix(THINK.open.strip()).lstrip() if THINK.opens_twice(text) else text
 
 
-def rms_of_weights(parameters: Mapping[str, torch.Tensor]) -> float:
-    """Return the lowest `weight_rms` of any rank's parameters, so that all ranks get one rate. Collective."""
-    return coarse(over_ranks("MIN", weight_rms(parameters, parameters.__getitem__) or USUAL_RMS))
+def call_settings(
+    policy: Policy, params: Mapping[str, object], max_length: int | None, seed: int | None
+) -> dict[str, Any]:
+    """Return the fields of a `SamplingRequest` for one call of `sample`. Collective over the replica.
 
-
-def check_sampling(changes: Mapping[str, object], configured: Mapping, max_length: int, min_length: int) -> None:
-    """Validate the `changes` that a call makes to the `configured` sampling parameters, and the two length limits.
-
-    Warn about changed parameters that have no effect.
+    Warn about sampling parameters that have no effect.
 
     Raises:
         TypeError: for an unknown parameter.
         ConfigError: for a wrong value.
     """
-    for unknown in changes.keys() - inspect.signature(SamplingSettings).parameters.keys():
+    for unknown in params.keys() - inspect.signature(SamplingSettings).parameters.keys():
         raise TypeError(f"{unknown} is no argument, and no key of rs.sampling_params")
-    SamplingSettings.of({**configured, **changes}, "sampling")
-    for name in filter(changes.get, UNUSED_PARAMS):
+    request = policy.sampler.request()
+    all_params = {**request.params, **params}
+    SamplingSettings.of(all_params, "sampling")
+    for name in filter(params.get, UNUSED_PARAMS):
         warn_once(f"{name} has no effect on respond or sample")
-    max_length = operator.index(max_length) if hasattr(max_length, "__index__") else max_length  # such as NumPy's
-    LengthSettings.of({"max_length": max_length, "min_length": min_length}, "sampling")
+    lengths = policy.direct_settings.lengths({"max_length": request.max_length, "min_length": request.min_length})
+    if max_length is not None:  # it may be one of NumPy's integers
+        lengths["max_length"] = operator.index(max_length) if hasattr(max_length, "__index__") else max_length
+    LengthSettings.of(lengths, "sampling")
+    key = policy.randomness.new_key() if seed is None else policy.randomness.key_of(seed)
+    return {"params": all_params, "key": key, **lengths}
+
+
+def learn(policy: Policy, batch: RolloutBatch, lr: float | None, relative_lr: float | None, max_norm: float) -> float:
+    """Take one step of the policy's optimizer on a batch, in training mode, and return the loss before it."""
+    if relative_lr is not None:
+        if lr is not None:
+            raise ValueError("lr and relative_lr both set the learning rate; give one of them")
+        if policy.weight_rms is None:
+            policy.weight_rms = _rms_of_weights(dict(policy.named_parameters()))
+        lr = relative_lr * policy.weight_rms
+    optimizer = policy.get_optimizer()
+    for group in optimizer.param_groups if lr is not None else ():
+        group["lr"] = lr
+    policy.prepare_for_training()
+    modes = Modes(all_modules(policy))
+    try:
+        loss, _, _ = optimizer_step(policy, optimizer, batch, max_norm)
+    finally:
+        modes.restore()
+        optimizer.zero_grad()
+    policy.finish_training()
+    return loss
+
+
+def _rms_of_weights(parameters: Mapping[str, torch.Tensor]) -> float:
+    """Return the lowest `weight_rms` of any rank's parameters, so that all ranks get one rate. Collective."""
+    return coarse(over_ranks("MIN", weight_rms(parameters, parameters.__getitem__) or USUAL_RMS))

@@ -1,8 +1,7 @@
 """Switch a NeMo GPT model to inference and back."""
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 import torch
 from megatron.core import ModelParallelConfig
@@ -10,7 +9,9 @@ from nemo.collections.nlp.parts.utils_funcs import torch_dtype_from_precision
 from omegaconf import DictConfig, open_dict
 
 from nemo_aligner.common.log import log
-from nemo_aligner.optim.gradients import set_eval, set_train
+from nemo_aligner.layers.mixture_layer import mixtures_of
+from nemo_aligner.models.nlp.gpt.module_tree import all_modules
+from nemo_aligner.models.nlp.gpt.protocol import Policy
 
 # What training may switch on, with its "off" value: in the config, in Megatron's configs, in the modules.
 OFF_IN_INFERENCE = {
@@ -46,15 +47,30 @@ def switch_off_O2_in_float32(cfg: DictConfig) -> None:
             cfg.megatron_amp_O2 = False
 
 
+class Modes:
+    """A snapshot of which modules are in training mode, as a script may set that for each of them."""
+
+    def __init__(self, modules: Sequence[torch.nn.Module]):
+        self._modes = [(module, module.training) for module in modules]
+
+    def switch_to_eval(self) -> None:
+        for module, _ in self._modes:
+            vars(module)["training"] = False  # ten times as fast as a module's own `__setattr__`
+
+    def restore(self) -> None:
+        for module, is_training in self._modes:
+            vars(module)["training"] = is_training
+
+
 @contextlib.contextmanager
-def evaluating(model: Any) -> Iterator[None]:
-    """Put the model into eval mode within the context, and afterwards into the mode that it had."""
-    restore = set_train if model.training else set_eval
-    set_eval(model)
+def evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
+    """Put the modules into eval mode within the context, and afterwards each into the mode that it had."""
+    modes = Modes(modules)
+    modes.switch_to_eval()
     try:
         yield
     finally:
-        restore(model)
+        modes.restore()
 
 
 class InferenceMode:
@@ -62,43 +78,49 @@ class InferenceMode:
 
     NeMo's own methods for this miss that megatron-core's embeddings scatter their output, and save "off" as the state
     to restore when called twice in a row.
+
+    Attributes:
+        modules: those of the model when inference began.
     """
 
-    def __init__(self, model):
-        self._model = model
+    def __init__(self, policy: Policy):
+        self._policy = policy
         self._before: list[tuple[object, str, object]] | None = None  # owner, attribute, value; None in training
+        self.modules: list[torch.nn.Module] = []
+
+    @property
+    def is_entered(self) -> bool:
+        return self._before is not None
 
     def enter(self) -> None:
         """Prepare for inference. A second call before `leave` changes nothing."""
-        if self._before is None:
-            self._before = []
-            for owner, off in self._switches():
-                for name, value in off.items():
-                    if hasattr(owner, name):
-                        self._before.append((owner, name, getattr(owner, name)))
-                        setattr(owner, name, value)
-        set_eval(self._model)
+        if self._before is not None:
+            return
+        self._before = []
+        self.modules = all_modules(self._policy)
+        for owner, off in self._switches():
+            for name, value in off.items():
+                if hasattr(owner, name):
+                    self._before.append((owner, name, getattr(owner, name)))
+                    setattr(owner, name, value)
+
+    def gather_experts(self) -> None:
+        """With expert parallelism, give each replica copies of all experts until `leave`. Collective."""
+        for mixture in mixtures_of(self._policy.get_model_module_list()):
+            mixture.gather()
 
     def leave(self) -> None:
-        """Restore what `enter` switched off."""
+        """Restore what `enter` switched off, and free the copies of experts."""
         for owner, name, value in self._before or ():
             setattr(owner, name, value)
         self._before = None
-        set_train(self._model)
-
-    @contextlib.contextmanager
-    def entered(self) -> Iterator[None]:
-        """Be prepared for inference within the context, and afterwards as before."""
-        with evaluating(self._model), contextlib.ExitStack() as stack:
-            if self._before is None:
-                self.enter()
-                stack.callback(self.leave)
-            yield
+        for mixture in mixtures_of(self._policy.get_model_module_list()):
+            mixture.drop_gathered()
 
     def _switches(self) -> Iterator[tuple[object, dict]]:
-        modules = [module for chunk in self._model.get_model_module_list() for module in chunk.modules()]
-        configs = [self._model.model_parallel_config, *(getattr(module, "config", None) for module in modules)]
+        modules = [module for chunk in self._policy.get_model_module_list() for module in chunk.modules()]
+        configs = [self._policy.model_parallel_config, *(getattr(module, "config", None) for module in modules)]
         distinct = {id(config): config for config in configs if isinstance(config, ModelParallelConfig)}
-        yield self._model.cfg, OFF_IN_INFERENCE
+        yield self._policy.cfg, OFF_IN_INFERENCE
         yield from ((config, _OFF_IN_MEGATRON_CONFIGS) for config in distinct.values())
         yield from ((module, _OFF_IN_MODULES) for module in modules)

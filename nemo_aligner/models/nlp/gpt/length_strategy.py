@@ -20,6 +20,7 @@ from nemo_aligner.data.rollout import Prompt, Rollout
 from nemo_aligner.distributed.collectives import broadcast_tensor_within_pp
 from nemo_aligner.generation.ends import end_strings_of
 from nemo_aligner.generation.model_defaults import generation_config_of, suppressed_tokens
+from nemo_aligner.generation.request import SamplingRequest
 
 
 class GeneratingModel(Protocol):
@@ -27,12 +28,6 @@ class GeneratingModel(Protocol):
 
     cfg: Any
     tokenizer: Any
-
-    @property
-    def length_params(self) -> dict[str, int]: ...
-
-    @property
-    def sampling_params(self) -> dict[str, Any]: ...
 
     def infer(self, inference_batch: dict) -> dict[str, torch.Tensor]: ...
 
@@ -129,7 +124,7 @@ def generate_arguments(policy: GeneratingModel, inputs: Any, length_params: Mapp
     return inputs, strategy or GPTModelTextGenerationStrategy(policy)
 
 
-def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt]) -> list[Rollout]:
+def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt], request: SamplingRequest) -> list[Rollout]:
     """Sample one rollout for each prompt with `policy.generate`. All ranks of a replica call this together.
 
     Raises:
@@ -137,13 +132,13 @@ def respond_by_generate(policy: GeneratingModel, prompts: Sequence[Prompt]) -> l
     """
     if any(suppressed_tokens(generation_config_of(policy.cfg))):
         warn_once("an overridden generate() does not suppress the tokens that the model's generation_config.json lists")
-    limits, eos_id = policy.length_params, policy.tokenizer.eos_id
+    limits, eos_id = {"max_length": request.max_length, "min_length": request.min_length}, policy.tokenizer.eos_id
     starts = [len(prompt.tokens) for prompt in prompts]
     tokens = batch_pad_to_fixed_len([each.tokens for each in prompts], max(starts) + limits["max_length"], eos_id)
     lengths = torch.tensor(starts, device=current_device())
     strategy = TrackLengthGPTModelTextGenerationStrategy(policy, lengths, limits["max_length"], limits["min_length"])
     # These two options would change the form of the result.
-    sampling = {**get_default_sampling_params(), **policy.sampling_params, "compute_logprob": False, "all_probs": False}
+    sampling = {**get_default_sampling_params(), **request.params, "compute_logprob": False, "all_probs": False}
     result = policy.generate(
         inputs=(tokens.to(current_device()), lengths), length_params=limits, sampling_params=sampling, strategy=strategy
     )

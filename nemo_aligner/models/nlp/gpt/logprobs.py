@@ -16,13 +16,14 @@ from nemo_aligner.layers.packing import Pack
 from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
 from nemo_aligner.models.nlp.gpt.inference_mode import evaluating
+from nemo_aligner.models.nlp.gpt.module_tree import all_modules
 from nemo_aligner.optim.gradients import set_sync_funcs
 
 
 def token_logprobs(policy: passes.PipelineModel, packed: passes.PackedPasses, batch: Mapping) -> torch.Tensor:
-    """Return the log-probabilities of a batch's tokens, float32 [B, S - 1] on the CPU; 0 where its mask is 0."""
+    """Return the log-probabilities of a batch's tokens, float32 [B, S - 1] on its mask's device; 0 where that is 0."""
     share = BatchShare(policy, {name: column for name, column in batch.items() if name != "weights"})
-    return _of_share(policy, packed, share)[:, : share.batch["mask"].size(1)]
+    return _of_share(policy, packed, share)[:, : share.batch["mask"].size(1)].to(batch["mask"].device)
 
 
 def response_logprobs(
@@ -49,7 +50,7 @@ def _of_share(policy: passes.PipelineModel, packed: passes.PackedPasses, share: 
     than a forward pass in training.
     """
     set_sync_funcs(policy, forward_only=True)
-    with evaluating(policy):
+    with evaluating(all_modules(policy)):
         logprobs = _of_packs(policy, packed, share) if packed.is_enabled() else _of_padded_rows(policy, share)
     return broadcast_tensor_within_pp(logprobs).cpu()
 

@@ -6,22 +6,29 @@ Each way records the adapters' settings in the actor's config, so that an archiv
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from nemo.collections.nlp.modules.common.megatron.adapters.parallel_adapters import AdapterName
 from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
-from omegaconf import OmegaConf, open_dict
+from omegaconf import DictConfig, OmegaConf, open_dict
 
+from nemo_aligner.checkpoint.added_weights import ADDED_WEIGHTS_FILE, read_added_weights
+from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
 from nemo_aligner.common.settings import plain
 from nemo_aligner.compat.nemo.adapters import add_lora_
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.actor_config import fill_defaults, values_at
 from nemo_aligner.models.nlp.gpt.lora import load_adapters_
+from nemo_aligner.models.nlp.gpt.lora_base import check_same_base, record_base, sample_of_policy
 from nemo_aligner.models.nlp.gpt.lora_settings import (
     PEFT_KEY,
     check_adapters,
     check_same_adapters,
+    check_same_model,
     stored_lora_config,
 )
+from nemo_aligner.models.nlp.gpt.protocol import Policy
+from nemo_aligner.models.nlp.gpt.state_dicts import load_added_weights_
 
 _TARGETS = {
     AdapterName.LORA_KQV_ADAPTER: "attention_qkv",
@@ -34,33 +41,62 @@ _TARGETS = {
 _OF_LOAD_ADAPTERS = "load_adapters"  # in messages, in place of a setting
 
 
-def add_adapters_(model: Any, peft: Mapping) -> None:
+def add_adapters_(model: Policy, peft: Mapping, follows_model_seed: bool = False) -> None:
     """Freeze the model and add the adapters that the section `peft` describes, new or from its `restore_from_path`.
+
+    An optimizer that the model has is dropped. Collective.
+
+    Args:
+        follows_model_seed: new adapters are a function of `cfg.seed`, as in a run, and not of torch's generator.
 
     Raises:
         ConfigError: for settings that do not suit the model, or an archive that does not hold these adapters.
-        RuntimeError: if the model has adapters or an optimizer already.
+        RuntimeError: if the model has adapters already.
     """
     if model.use_peft:
         raise RuntimeError("the model has LoRA adapters already; use only one of add_adapter and init_peft, once")
-    if model._optimizer is not None:
-        raise RuntimeError("the model's optimizer would not train new adapters; add them before get_optimizer or learn")
     cfg = model.cfg.copy()
     with open_dict(cfg):
         cfg.peft = peft
     fill_defaults(cfg)
+    model.sampler.leave()  # inference hides sequence parallelism, which the check must see
+    cfg.sequence_parallel = model.cfg.sequence_parallel
     check_adapters(cfg)
+    path = cfg.peft.get("restore_from_path")
+    if path is not None:
+        check_same_base(stored_lora_config(path), model.cfg, sample_of_policy(model), f"{PEFT_KEY}: {path}")
+    model.learner.prepare_for_adapters()
+    model._optimizer = None
     with open_dict(model.cfg):
         model.cfg.peft = cfg.peft
-    add_lora_(model, cfg, LINEARS)
+    _add_to_layers(model, cfg, follows_model_seed)
+    model.fixed_settings.pop("optim", None)
     model.fixed_settings |= values_at(model.cfg, ("peft.peft_scheme", "peft.lora_tuning"))
     model.setup_complete = True  # from now on, NeMo's state dicts and archives have only the adapters
-    model.free_spare_memory()  # CUDA graphs of earlier sampling lack the adapters
-    if (path := cfg.peft.get("restore_from_path")) is not None:
-        load_adapters_(model, path)
+    record_base(model)
+    if path is not None:
+        _load(model, path, PEFT_KEY)
 
 
-def peft_section(model: Any, peft_cfgs: Any) -> dict:
+def _load(model: Policy, path: str, key: str) -> None:
+    load_adapters_(model, path, key)
+    with opened(path, key, only={CONFIG_FILE, ADDED_WEIGHTS_FILE}) as archive:
+        load_added_weights_(model, read_added_weights(archive.folder))
+
+
+def _add_to_layers(model: Policy, cfg: DictConfig, follows_model_seed: bool) -> None:
+    """Call NeMo, and undo its switch to training mode and its freezing of the parameters that a subclass has added."""
+    is_training = model.training
+    trained = [parameter for parameter in model.learner.added.by_name().values() if parameter.requires_grad]
+    with torch.inference_mode(False), model.randomness.agreed_between_replicas(follows_model_seed):
+        add_lora_(model, cfg, LINEARS)
+    for parameter in trained:
+        parameter.requires_grad_()
+    model.train(is_training)
+    model.learner.follow_parameters()
+
+
+def peft_section(model: Policy, peft_cfgs: Any) -> dict:
     """Return the model's section `peft`, with the settings of the argument of NeMo's `add_adapter`.
 
     Raises:
@@ -89,13 +125,16 @@ def peft_section(model: Any, peft_cfgs: Any) -> dict:
     return {**plain(model.cfg.get("peft") or {}), "peft_scheme": "lora", "lora_tuning": lora}
 
 
-def restore_adapters_(model: Any, path: str, peft_cfgs: Any) -> None:
+def restore_adapters_(model: Policy, path: str, peft_cfgs: Any) -> None:
     """Load an archive's adapters. A model without any gets those of `peft_cfgs`, or with None those of the archive.
 
     Raises:
         ConfigError: if the archive does not hold LoRA adapters of this model, with the same layers, rank and alpha.
     """
     stored, where = stored_lora_config(path, _OF_LOAD_ADAPTERS), f"{_OF_LOAD_ADAPTERS}: {path}"
+    model.sampler.leave()
+    check_same_model(stored, model.cfg, where)
+    check_same_base(stored, model.cfg, sample_of_policy(model), where)
     if model.use_peft:
         check_same_adapters(stored, model.cfg, where)
     else:
@@ -104,10 +143,10 @@ def restore_adapters_(model: Any, path: str, peft_cfgs: Any) -> None:
         OmegaConf.update(cfg, "peft", peft, merge=False, force_add=True)
         check_same_adapters(stored, cfg, where)
         add_adapters_(model, peft)
-    load_adapters_(model, path, _OF_LOAD_ADAPTERS)
+    _load(model, path, _OF_LOAD_ADAPTERS)
 
 
-def check_has_adapters(model: Any, changes_or_saves: bool) -> None:
+def check_has_adapters(model: Policy, changes_or_saves: bool) -> None:
     """Raise ConfigError if the config asks for adapters that the model lacks, and the caller's result depends on them.
 
     New adapters change no output, so they matter only if the caller `changes_or_saves` the weights. Such a caller also
@@ -128,8 +167,9 @@ def check_has_adapters(model: Any, changes_or_saves: bool) -> None:
         )
 
 
-def _check_base_is_frozen(model: Any) -> None:
-    for name, parameter in model.named_parameters():
+def _check_base_is_frozen(model: Policy) -> None:
+    base = (pair for chunk in model.get_model_module_list() for pair in chunk.named_parameters("model"))
+    for name, parameter in base:
         if parameter.requires_grad and ".adapter_layer." not in name:
             raise ConfigError(
                 f"{name} requires a gradient, but a model with LoRA trains and saves only its adapters; freeze it "

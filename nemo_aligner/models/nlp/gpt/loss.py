@@ -6,6 +6,7 @@ trained tokens of the global batch.
 Shapes: B sequences, S their padded length, T the trained tokens of a micro-batch.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
@@ -20,6 +21,7 @@ from nemo_aligner.layers.packing import Pack
 from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
 from nemo_aligner.models.nlp.gpt.token_columns import TokenColumns
+from nemo_aligner.optim.gradients import set_sync_funcs
 
 # The loss of each trained token, with or without metrics.
 type TokenLosses = torch.Tensor | tuple[torch.Tensor, Mapping[str, torch.Tensor | float]]
@@ -34,16 +36,30 @@ _TOTALS = "_token_totals"
 class Policy(passes.PipelineModel, Protocol):
     """The part of `MegatronGPTRSModel` that the loss uses."""
 
+    @property
+    def has_own_loss(self) -> bool: ...
+
     def token_losses(self, logprobs: torch.Tensor, columns: Mapping[str, torch.Tensor]) -> TokenLosses: ...
 
 
-def batch_metrics(
-    policy: Policy, packed: passes.PackedPasses, share: BatchShare, forward_only: bool
-) -> dict[str, float]:
+def run_batch(policy: Policy, packed: passes.PackedPasses, batch: Mapping, forward_only: bool) -> dict[str, float]:
     """Run the pipeline schedule over a batch, and return the means of "loss", "nll" and the policy's own metrics.
 
-    Collective over the job; all ranks get the result.
+    Collective over the job; all ranks get the result. It lacks "nll" if that is the loss.
     """
+    share = BatchShare(policy, batch)
+    if forward_only:
+        set_sync_funcs(policy, forward_only=True)
+    with contextlib.nullcontext() if forward_only else policy.learner.backward_pass():
+        metrics = _batch_metrics(policy, packed, share, forward_only)
+    if not (share.is_weighted or policy.has_own_loss):
+        del metrics["nll"]
+    return metrics
+
+
+def _batch_metrics(
+    policy: Policy, packed: passes.PackedPasses, share: BatchShare, forward_only: bool
+) -> dict[str, float]:
     if packed.is_enabled():
         step_for = functools.partial(_packed_step, policy, share)
         results = packed.run(share.rows(), share.width, share.max_packs, step_for, forward_only)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
-from megatron.core import ModelParallelConfig, parallel_state
+from megatron.core import parallel_state
 from megatron.core.pipeline_parallel.schedules import get_forward_backward_func
 from megatron.core.utils import get_attr_wrapped_model, get_model_config
 
@@ -16,10 +16,12 @@ from nemo_aligner.data.masks import attention_inputs, unusual_attention
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import Backoff, OutOfMemoryOnAllRanks, is_out_of_memory, message_for
 from nemo_aligner.generation.kv_cache import num_ranks_of_replica
+from nemo_aligner.layers.hooks import has_hook_on_logits
 from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, without_padding
 from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
 from nemo_aligner.layers.packing import Pack, pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
+from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.optim.step import GRADIENT_RESET
 
@@ -27,22 +29,14 @@ Rows = list[tuple[torch.Tensor, torch.Tensor]]  # see `rows_of`
 _PACKS_PER_STAGE = 4  # at least, so that the pipeline bubble is below a fifth of the time
 
 
-class PipelineModel(Protocol):
+class PipelineModel(Policy, Protocol):
     """The part of `MegatronGPTRSModel` that forward and backward passes use."""
 
-    cfg: Any
-    tokenizer: Any
     padded_vocab_size: int
-    model: torch.nn.Module | list[torch.nn.Module]
-    model_parallel_config: ModelParallelConfig
     resets: dict[str, bool]
     trains_with_sequence_parallel: bool
 
-    def get_model_module_list(self) -> list[torch.nn.Module]: ...
-
     def get_actor_forward_output_and_loss_func(self) -> Callable: ...
-
-    def free_spare_memory(self) -> None: ...
 
 
 def run_schedule(
@@ -137,13 +131,16 @@ class PackedPasses:
         self._backoff = Backoff(
             "training ran out of memory, and continues with smaller packs; the gradients stay the same. A lower "
             "model.rs.training.max_tokens_per_pack avoids the failed attempts",
-            policy.free_spare_memory,
+            policy.learner.free_spare_memory,
         )
         self._packs: list[Pack] = []
         self._may_be_reducing = False
 
     def is_enabled(self) -> bool:
-        """Return whether to use sequence packing instead of padding. Warn once if it is configured but unsupported."""
+        """Return whether to use sequence packing instead of padding. Collective over the pipeline stages.
+
+        Warn once if it is configured but unsupported.
+        """
         if not self.settings.packing:
             return False
         if (reason := self._unsupported_feature()) is not None:
@@ -154,7 +151,12 @@ class PackedPasses:
         policy = self._policy
         if is_overridden(policy.get_actor_forward_output_and_loss_func):
             return f"{type(policy).__name__}.get_actor_forward_output_and_loss_func"
-        return unusual_attention(policy) or unsupported_by_packing(policy.get_model_module_list()[0])
+        reason = unusual_attention(policy) or unsupported_by_packing(policy.get_model_module_list()[0])
+        expects_logits = has_hook_on_logits(policy.get_model_module_list()[-1])
+        if parallel_state.get_pipeline_model_parallel_world_size() > 1:
+            stages = parallel_state.get_pipeline_model_parallel_group()
+            expects_logits = bool(over_ranks("MAX", int(expects_logits), stages))
+        return reason or ("a hook on the logits" if expects_logits else None)
 
     def run(
         self,
@@ -295,4 +297,4 @@ class PackedPasses:
 
     @property
     def _gpt_model(self) -> torch.nn.Module:
-        return get_attr_wrapped_model(self._policy.get_model_module_list()[0], "decoder", return_model_obj=True)
+        return get_attr_wrapped_model(self._policy.get_model_module_list()[0], "pre_process", return_model_obj=True)

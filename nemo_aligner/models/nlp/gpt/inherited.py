@@ -1,0 +1,56 @@
+"""The methods of torch, Lightning and NeMo that cannot work for the policy, each with what to call instead."""
+
+from collections.abc import Callable
+from typing import NoReturn
+
+_ADVICE = {
+    (
+        "is part of Lightning's loops (fit, validate, test and predict), which cannot sample and score responses; call "
+        "nemo_aligner.train for a whole run, or respond, infer and get_loss_and_metrics in your own loop"
+    ): ("build_train_valid_test_datasets", "training_step", "validation_step", "test_step", "predict_step"),
+    "does nothing here; get_loss_and_metrics(batch, forward_only=False) runs the backward pass": (
+        "backward",
+        "manual_backward",
+    ),
+    "cannot clip over ranks; call nemo_aligner.utils.train_utils.clip_gradients(model, max_norm)": ("clip_gradients",),
+    "cannot load this class; call nemo_aligner.load_policy or load_from_nemo": (
+        "from_pretrained",
+        "load_from_checkpoint",
+    ),
+    "cannot export a Megatron model; call save_to, and then `megatron-rs convert` for a Hugging Face folder": (
+        "export",
+        "push_to_hf_hub",
+        "to_onnx",
+        "to_tensorrt",
+        "to_torchscript",
+    ),
+    "has no effect, as sampling and training do not call the policy's forward; use a module of named_modules()": (
+        "compile",
+        "register_backward_hook",
+        "register_forward_hook",
+        "register_forward_pre_hook",
+        "register_full_backward_hook",
+        "register_full_backward_pre_hook",
+    ),
+    "cannot copy or pickle process groups; load the model again, and use state_dict or save_to for its weights": (
+        "__deepcopy__",
+        "__getstate__",
+    ),
+}
+_CLASS_METHODS = ("from_pretrained", "load_from_checkpoint")
+
+
+def refusing_unsupported_methods[Class: type](policy_class: Class) -> Class:
+    """Replace each of these methods of the class by one that raises NotImplementedError with the advice."""
+    for advice, names in _ADVICE.items():
+        for name in names:
+            method = _refusal(f"{policy_class.__name__}.{name} {advice}")
+            setattr(policy_class, name, classmethod(method) if name in _CLASS_METHODS else method)
+    return policy_class
+
+
+def _refusal(message: str) -> Callable[..., NoReturn]:
+    def refuse(*args: object, **kwargs: object) -> NoReturn:
+        raise NotImplementedError(message)
+
+    return refuse

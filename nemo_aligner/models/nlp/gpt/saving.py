@@ -1,0 +1,86 @@
+"""What the policy writes into archives and into a run's checkpoints, and what it reads from them."""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from megatron.core.dist_checkpointing.mapping import ShardedStateDict
+from nemo.collections.nlp.parts.mixins.nlp_adapter_mixins import NLPAdapterModelMixin
+from nemo.core.classes import ModelPT
+from omegaconf import DictConfig
+
+from nemo_aligner.checkpoint.added_weights import ADDED_WEIGHTS_KEY, append_added_weights, read_added_weights
+from nemo_aligner.checkpoint.atomic_archive import writing_atomically
+from nemo_aligner.checkpoint.finite import check_finite
+from nemo_aligner.common.stored_files import FORMAT_KEY, SETTINGS_FORMAT
+from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.lora import sharded_adapters
+from nemo_aligner.models.nlp.gpt.lora_base import record_base
+from nemo_aligner.models.nlp.gpt.operations import operation
+from nemo_aligner.models.nlp.gpt.protocol import Policy
+from nemo_aligner.models.nlp.gpt.state_dicts import added_weights, load_added_weights_
+from nemo_aligner.models.settings import ModelSettings
+from nemo_aligner.package_info import __version__
+
+_ADDED_STATE_KEY = "rs_added_optimizer_state"
+_DEFAULT_SEED = 1234  # NeMo's, and that of configs/gpt_rs_actor.yaml
+
+
+def save_to(policy: Policy, save_path: str | Path) -> None:
+    """Atomically write a `.nemo` archive of the model, or of its adapters. Collective, as are its errors.
+
+    Raises:
+        ConfigError: if the path is a folder, or the base model of the adapters.
+        NotFinite: if a weight is NaN or infinite.
+        OSError: if a rank could not write.
+    """
+    path = Path(save_path)
+    if path.is_dir():
+        raise ConfigError(f"{path} is a folder; give the archive's path, such as {path}/model.nemo")
+    if policy.use_peft and str(path.resolve()) == policy.restored_from:
+        raise ConfigError(f"{path} is the base model, which the adapters alone would replace; give another path")
+    policy.sampler.leave()  # inference has changed the config
+    with operation(policy, changes_or_saves=True):
+        check_finite(policy.named_parameters())
+        if policy.use_peft:
+            record_base(policy)
+        policy.is_saving_archive = True
+        try:
+            with writing_atomically(path, policy) as staged:
+                ModelPT.save_to(policy, str(staged))
+                if torch.distributed.get_rank() == 0:
+                    append_added_weights(staged, added_weights(policy))
+        finally:
+            policy.is_saving_archive = False
+
+
+def sharded_state_dict(policy: Policy, prefix: str = "") -> ShardedStateDict | None:
+    """With LoRA, return only the adapters; and None during `save_to`, so that NeMo writes its adapter format."""
+    if not policy.use_peft:
+        return NLPAdapterModelMixin.sharded_state_dict(policy, prefix=prefix)
+    return None if policy.is_saving_archive else sharded_adapters(policy)
+
+
+def on_restore(policy: Policy, folder: Path, stored_cfg: DictConfig) -> None:
+    """Finish restoring from the extracted archive in `folder`, whose own config is `stored_cfg`."""
+    load_added_weights_(policy, read_added_weights(folder))
+    if ModelSettings.view(policy.cfg).seed not in (stored_cfg.get("seed"), _DEFAULT_SEED):
+        policy.randomness.follow_model_seed()
+
+
+def on_save_checkpoint(policy: Policy, checkpoint: dict[str, Any]) -> None:
+    """Add the trainer's state, the settings that determine the run's results, and what a subclass has added."""
+    super(NLPAdapterModelMixin, policy).on_save_checkpoint(checkpoint)
+    checkpoint["rs_trainer"] = policy.rs_trainer_state
+    checkpoint["rs_extra_state"] = policy.rs_extra_state
+    checkpoint["rs_settings"] = policy.rs_settings and {FORMAT_KEY: SETTINGS_FORMAT, **policy.rs_settings}
+    checkpoint["rs_version"] = __version__
+    if weights := added_weights(policy):
+        checkpoint[ADDED_WEIGHTS_KEY] = weights
+        checkpoint[_ADDED_STATE_KEY] = policy.learner.added.state_dict()
+
+
+def on_load_checkpoint(policy: Policy, checkpoint: dict[str, Any]) -> None:
+    NLPAdapterModelMixin.on_load_checkpoint(policy, checkpoint)
+    load_added_weights_(policy, checkpoint.get(ADDED_WEIGHTS_KEY, {}))
+    policy.learner.added.load_state_dict(checkpoint.get(_ADDED_STATE_KEY, {}))

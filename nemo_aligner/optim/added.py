@@ -1,0 +1,90 @@
+"""Trains the parameters that a subclass has added to the model. Every rank has a whole copy of them."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from megatron.core import parallel_state
+from torch.nn import Parameter
+
+from nemo_aligner.optim import reduction
+from nemo_aligner.optim.plain import TrainedModel
+
+
+def added_modules(model: TrainedModel) -> dict[str, torch.nn.Module]:
+    """Return the model's children by name, except for Megatron models, such as its own chunks or another policy."""
+    return {name: child for name, child in model.named_children() if not _is_of_megatron(child)}
+
+
+def _is_of_megatron(module: torch.nn.Module) -> bool:
+    return any(hasattr(parameter, "tensor_model_parallel") for parameter in module.parameters())
+
+
+class AddedParameters:
+    """Keeps the ranks' copies equal, and updates them as the model's optimizer would, with a state of its own.
+
+    The optimizers of Megatron and their checkpoints have room only for the parameters of the model chunks.
+    """
+
+    def __init__(self, model: TrainedModel):
+        self._model = model
+        self._agreed: set[Parameter] = set()
+        self._left_to_script: set[Parameter] = set()
+        self._states: dict[str, dict[str, Any]] = {}
+
+    def by_name(self) -> dict[str, Parameter]:
+        parameters = dict(self._model.named_parameters(recurse=False))
+        for name, module in added_modules(self._model).items():
+            parameters |= dict(module.named_parameters(name))
+        return parameters
+
+    def _trained(self) -> list[Parameter]:
+        return [parameter for parameter in self.by_name().values() if parameter.requires_grad]
+
+    def gradients(self) -> list[torch.Tensor]:
+        return [parameter.grad for parameter in self.by_name().values() if parameter.grad is not None]
+
+    def begin_backward(self) -> None:
+        """Give all ranks the first rank's initial values, and scale the gradients so that `reduce` reproduces them."""
+        for parameter in self._trained():
+            if parameter not in self._agreed:
+                torch.distributed.broadcast(parameter.detach(), src=0)
+                self._agreed.add(parameter)
+            if parameter.grad is not None:
+                parameter.grad.div_(parallel_state.get_pipeline_model_parallel_world_size())
+
+    def reduce(self) -> None:
+        reduction.reduce_added_(self._trained())
+
+    def leave_to_script(self, parameters: Iterable[Parameter]) -> None:
+        """Stop updating these parameters, because an optimizer of the script does."""
+        self._left_to_script.update(parameters)
+
+    def optimizers(self, optimizer_class: type, groups: list[dict[str, Any]]) -> Iterator[torch.optim.Optimizer]:
+        """Yield an optimizer for each parameter that is to be updated, with the settings of the model's `groups`."""
+        for name, parameter in self.by_name().items():
+            if parameter.grad is None or parameter in self._left_to_script:
+                continue
+            optimizer = optimizer_class([parameter], lr=groups[0]["lr"])
+            (group,) = optimizer.param_groups
+            group.update({key: groups[0][key] for key in optimizer.defaults if key in groups[0]})
+            if "weight_decay" in group:
+                group["weight_decay"] = max(each["weight_decay"] for each in groups) if parameter.ndim > 1 else 0.0
+            optimizer.state[parameter] = self._states.setdefault(name, {})
+            yield optimizer
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        """Return host copies of the optimizer state, by parameter name."""
+        return {name: _copied(state, torch.device("cpu")) for name, state in self._states.items()}
+
+    def load_state_dict(self, states: Mapping[str, Mapping[str, Any]]) -> None:
+        parameters = self.by_name()
+        self._states = {name: _copied(states[name], parameters[name].device) for name in states if name in parameters}
+
+
+def _copied(state: Mapping[str, Any], device: torch.device) -> dict[str, Any]:
+    copies = dict(state)
+    for key, value in state.items():
+        if isinstance(value, torch.Tensor):
+            copies[key] = value.clone() if key == "step" else value.to(device, copy=True)
+    return copies
