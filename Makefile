@@ -19,7 +19,7 @@ export TOKENIZERS_PARALLELISM := false
 # Modules are compiled when they are first imported. The tests start many processes, which must not each repeat that.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install model quickstart test-core test test-slow test-exhaustive test-all test-oldest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint lock clean
+.PHONY: install model quickstart test-core test test-devices test-slow test-exhaustive test-all test-oldest-python test-pytriton test-image test-latest test-docs test-gpu gpu-sequence test-kernels docs settings lint lock clean
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
@@ -74,6 +74,9 @@ test-core: $(INSTALLED)-test
 # A test's marker is its tier; see tests/support/tiers.py.
 test: $(INSTALLED)-test
 	$(PYTEST) -m "not slow and not exhaustive"
+
+test-devices: $(INSTALLED)-test
+	$(PYTEST) --second-device -m "not slow and not exhaustive" @tests/models/on_any_device.txt
 
 test-slow: $(INSTALLED)-test-slow | browser
 	$(PYTEST) -m "slow and not exhaustive"
@@ -176,7 +179,7 @@ docs: $(INSTALLED)-docs
 GPU_PYTHON ?= $(if $(wildcard $(INSTALLED)),$(BIN)/python,python)
 GPU_INSTALLED := $(if $(filter $(BIN)/python,$(GPU_PYTHON)),$(INSTALLED)-test)
 
-# Tests are handed out one by one, in the order of tests/gpu/conftest.py. CI checks the devices of those in the list.
+# Tests are handed out one by one, in the order of tests/gpu/conftest.py. `test-devices` runs the list on a CPU.
 test-gpu: $(GPU_INSTALLED)
 	OMP_NUM_THREADS=1 $(GPU_PYTHON) -m pytest -v -ra -n logical --maxprocesses 12 --maxschedchunk 1 \
 		tests/gpu @tests/models/on_any_device.txt $(ARGS)

@@ -55,6 +55,7 @@ def prepare_libraries():
 
 def pytest_addoption(parser):
     parser.addoption("--slow-docs", action="store_true", help="run the commands in docs/ at their full size")
+    parser.addoption("--second-device", action="store_true", help="find wrong devices without a GPU")
     parser.addoption("--for-forks", action="store_true", help="internal; see tests/support/collect_once.py")
 
 
@@ -64,6 +65,8 @@ def pytest_collection(session):
     with owning_the_process(), long_lived_objects():
         if not session.config.pluginmanager.has_plugin("dsession"):
             prepare_libraries()
+        if session.config.option.second_device:
+            session.config.pluginmanager.import_plugin("tests.support.second_device")
         if session.config.option.for_forks:  # the server imports NeMo on another core meanwhile, once for all workers
             importlib.import_module("tests.support.launch").start_fork_server()
         return (yield)

@@ -221,6 +221,7 @@ class McoreOptimizer(BufferedOptimizer):
         super().release()
         for chunk in self._chunks:
             chunk.grad_accs.clear()  # which removes the hooks that fill the buffers
+            chunk.param_to_bucket_group.clear()  # and this disables those that an autograd graph keeps alive
             for hook in chunk.remove_forward_pre_hook_handles.values():
                 hook.remove()
         for parameter in self.held:

@@ -170,12 +170,16 @@ def tiny_tokenizer() -> Any:
 def convert_on_cpu(folder: Path, archive: Path) -> Path:
     """Write the `.nemo` archive of a Hugging Face folder, and return its path.
 
-    A conversion sets Megatron up for one process on the CPU, so on a GPU or in a parallel job it takes a subprocess.
+    A conversion sets Megatron up for one process on the CPU, so on a GPU, in a parallel job or beside a script's own
+    process group it takes a subprocess.
     """
+    from megatron.core import parallel_state
+
     from nemo_aligner.convert.hf_to_nemo import convert
     from nemo_aligner.run.loading.converting import convert_apart
 
-    if current_device().type == "cpu" and started_layout() in (None, (1, 1)):
+    has_own_group = torch.distributed.is_initialized() and not parallel_state.is_initialized()
+    if current_device().type == "cpu" and started_layout() in (None, (1, 1)) and not has_own_group:
         convert(folder, archive)
     else:
         convert_apart(folder, archive, "32")

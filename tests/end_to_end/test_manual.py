@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.launch import environment
+from tests.support.launch import SECOND_DEVICE, environment
 from tests.support.manual import script_of, shorten_examples, tiny
 from tests.support.ports import free_port
 from tests.support.shell import run_with_forks
@@ -60,6 +60,8 @@ def test_the_commands_of_a_page_run(page, smollm2, tmp_path, request):
     programs = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     variables = {"PATH": programs, "PYTHONWARNINGS": "ignore"}
     variables |= {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_MODELS": str(tmp_path / "blobs"), "OLLAMA_NO_CLOUD": "1"}
+    if is_tiny and page.stem in ("model_class", "own_loop"):
+        variables["PYTEST_PLUGINS"] = SECOND_DEVICE
     stop_servers = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
     if is_tiny:
         run_with_forks(stop_servers + tiny(script), tmp_path, {**environment(), **variables})

@@ -4,8 +4,10 @@ They are forks of a server process that has imported NeMo, which takes seconds, 
 process starts use `subprocess` instead.
 """
 
+import contextlib
 import datetime
 import gc
+import importlib
 import os
 import runpy
 import subprocess
@@ -27,6 +29,7 @@ from tests.support.ports import free_port
 REPOSITORY = Path(__file__).parents[2]
 SCRIPT = REPOSITORY / "examples/nlp/gpt/train_gpt_rs_actor.py"
 GROUP = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "LOCAL_RANK", "RANK", "WORLD_SIZE")
+SECOND_DEVICE = "tests.support.second_device"  # in PYTEST_PLUGINS, it also checks forked scripts
 FORKS = torch.multiprocessing.get_context("forkserver")
 FORKS.set_forkserver_preload(["tests.support.preload"])
 
@@ -204,6 +207,13 @@ def _script_main(arguments: list[str], cwd: Path, env: dict[str, str], outputs: 
     for descriptor, path in enumerate(outputs, start=1):
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND), descriptor)
     convert_in_forks()
+    with contextlib.ExitStack() as stack:
+        if SECOND_DEVICE in env.get("PYTEST_PLUGINS", "") and Path(arguments[0]).name != "megatron-rs":
+            stack.enter_context(importlib.import_module(SECOND_DEVICE).checking())
+        _run_program(arguments)
+
+
+def _run_program(arguments: list[str]) -> None:
     if arguments[0] == "-c":
         sys.argv = ["-c", *arguments[2:]]
         exec(arguments[1], {"__name__": "__main__"})

@@ -1,4 +1,4 @@
-"""Finds tensors on the wrong device without a GPU, as the plugin `pytest -p tests.support.second_device`.
+"""Finds tensors on the wrong device without a GPU, within `checking` or with `pytest --second-device`.
 
 The process's device becomes `cpu:1`, and plain `cpu` plays the host. Each storage is marked with where a GPU run would
 keep it; one of unknown origin matches both sides. An operation that CUDA would refuse raises `WrongDevice`. Branches
@@ -8,6 +8,7 @@ that only CUDA takes are not checked. `install` cannot be undone, so it needs a 
 import contextlib
 import functools
 import sys
+import warnings
 
 import pytest
 import torch
@@ -155,6 +156,8 @@ def install():
     from nemo_aligner.compat import cpu
 
     cpu.enable()
+    from pytorch_lightning.strategies import DDPStrategy
+
     from nemo_aligner.models.nlp.gpt import lora_setup
     from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 
@@ -166,6 +169,7 @@ def install():
     torch.Tensor.cuda = lambda tensor, *args, **kwargs: moved(tensor, DEVICE)
     cpu._TorchWithoutCudaDevice.zeros = _on_device(torch.zeros)
     cpu._TorchWithoutCudaDevice.tensor = _on_device(torch.tensor)
+    DDPStrategy.root_device = DEVICE
     MegatronGPTRSModel.on_restore = _marking_weights(MegatronGPTRSModel.on_restore)
     lora_setup.add_lora_ = _marking_weights(lora_setup.add_lora_)
 
@@ -173,7 +177,8 @@ def install():
 @contextlib.contextmanager
 def checking():
     install()
-    with Checks(), Placement():
+    with Checks(), Placement(), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", module=__name__)  # torch's warnings for other callers would point here
         yield
 
 

@@ -68,7 +68,9 @@ class Reference:
         if self.case["optimizer"] == "own":
             return False
         is_norm_or_bias = re.search(r"norm|ln_|bias$", name) is not None
-        return is_norm_or_bias or (weight.ndim == 1 and self.case["optimizer"] != "adamw")
+        if self.case["optimizer"] == "adamw":
+            return is_norm_or_bias or re.search(r"A_log|\.D$|\.conv(1d)?\.weight", name) is not None
+        return is_norm_or_bias or weight.ndim == 1
 
     def step(self, max_norm):
         """Clip, update, and return the gradient's norm."""

@@ -217,8 +217,8 @@ def _stand_ins(policy: Policy) -> list[Parameter]:
     parameters = [parameter for chunk in policy.get_model_module_list() for parameter in chunk.parameters()]
     if any(parameter.requires_grad for parameter in parameters):
         return []
-    if policy.use_peft:
-        return [min(_adapter_weights(policy), key=torch.numel)]
+    if adapters := _adapter_weights(policy):
+        return [min(adapters, key=torch.numel)]
     matrices = [parameter for parameter in parameters if parameter.ndim > 1]
     vectors = [parameter for parameter in parameters if parameter.ndim == 1]
     return [min(group, key=torch.numel) for group in (matrices, vectors) if group]
