@@ -10,6 +10,8 @@ def has_script_hook(module: torch.nn.Module) -> bool:
     hooks = [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
     if "forward" in vars(module):
         hooks.append(module.forward)
+    if not hooks:
+        return False
     functions = (getattr(hook, "func", hook) for hook in hooks)  # of a `functools.partial`
     return any(not str(getattr(function, "__module__", "")).startswith(_LIBRARIES) for function in functions)
 

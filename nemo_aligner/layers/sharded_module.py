@@ -4,6 +4,8 @@ import torch
 from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.utils import make_sharded_tensors_for_checkpoint
 
+from nemo_aligner.layers.hooks import has_script_hook
+
 
 class ShardedModule(MegatronModule):
     """A module whose own parameters may be split along their first dimension."""
@@ -30,8 +32,16 @@ def wait_for_parameters(*modules: torch.nn.Module) -> None:
 
     Call this before reading the parameters of a module without calling the module. megatron-core waits for the
     parameters in the modules' hooks, and Apex when a parameter is accessed.
+
+    Raises:
+        NotImplementedError: if a script has put a hook on one of them, which would never run.
     """
     for module in modules:
+        if has_script_hook(module):
+            raise NotImplementedError(
+                f"a hook on this {type(module).__name__} would never run, because its layer reads the weights without "
+                "calling it; put the hook on the enclosing mlp, self_attention or embedding"
+            )
         for hook in module._forward_pre_hooks.values():
             hook(module, ())
         for parameter in module.parameters(recurse=False):

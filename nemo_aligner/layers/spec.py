@@ -36,6 +36,7 @@ from nemo_aligner.layers.attention_layer import AttentionLayer
 from nemo_aligner.layers.config import attention_options, num_rotated_channels, with_settings
 from nemo_aligner.layers.fused_layer import fused_layer
 from nemo_aligner.layers.heads import angles_of_layer, kv_key
+from nemo_aligner.layers.hooks import has_script_hook
 from nemo_aligner.layers.mixture_layer import MixtureOfExperts, check_experts
 from nemo_aligner.layers.norm import Norm
 from nemo_aligner.layers.overrides import all_values, pipeline_problem
@@ -213,6 +214,8 @@ def _can_replace(module: torch.nn.Module, dtype: torch.dtype) -> bool:
     if kind in (ColumnParallelLinear, RowParallelLinear, torch.nn.Linear):
         return module.weight.dtype == dtype
     if kind is MixtureOfExperts:  # all routed experts are alike
+        if any(map(has_script_hook, module.children())):
+            return False
         return all(_can_replace(mlp, dtype) for mlp in (module.experts.local_experts[0], module.shared_expert) if mlp)
     return all(
         _can_replace_adapters(child, dtype) if name == "adapter_layer" else _can_replace(child, dtype)

@@ -175,3 +175,49 @@ def test_a_model_class_from_the_script(tiny_nemo, devices):
     assert 0 < metrics["train_optim/reward_of_token"] <= 1 and abs(metrics["train_optim/decoding_gap"]) < 1e-4
     assert "the model class has changed" in train(scale=1).stderr
     assert "holds a run with the model class ByReward, not MegatronGPTRSModel" in train(0, None).stderr
+
+
+OWN_PARAMETER = """
+import torch
+from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
+
+class Balance(MegatronGPTRSModel):
+    def __init__(self, cfg, trainer):
+        super().__init__(cfg, trainer)
+        self.log_z = torch.nn.Parameter(torch.zeros(()))
+
+    def token_losses(self, logprobs, columns):
+        return (self.log_z + logprobs) ** 2, {"log_z": self.log_z}
+"""
+NAN_GRADIENT = """
+from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
+
+class Kinked(MegatronGPTRSModel):
+    def token_losses(self, logprobs, columns):
+        return (logprobs - logprobs.detach()).sqrt() - logprobs
+"""
+
+
+def train_with_class(model, source, name, ending="", **keywords):
+    script = call(model, **keywords).replace("reward=length,", f"reward=length, model_class={name},")
+    Path("script.py").write_text(source + script + ending)
+    return subprocess.run([sys.executable, "script.py"], capture_output=True, text=True)
+
+
+@pytest.mark.slow
+def test_a_run_trains_saves_and_resumes_a_parameter_of_a_subclass(tiny_nemo):
+    def final_value(run, max_steps):
+        ending = "print(nemo_aligner.load_policy(run.archive, model_class=Balance).log_z.item())\n"
+        keywords = {"run": run, "output": None, "max_steps": max_steps}
+        done = train_with_class(tiny_nemo, OWN_PARAMETER, "Balance", ending, **keywords)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return float(done.stdout.split()[-1])
+
+    assert 0 < final_value("resumed", 2) < final_value("resumed", 4) == final_value("whole", 4)
+
+
+@pytest.mark.slow
+def test_a_run_whose_gradients_are_nan_fails_without_an_export(tiny_nemo):
+    done = train_with_class(tiny_nemo, NAN_GRADIENT, "Kinked", max_steps=8, run="run")
+    assert done.returncode == 1 and "the gradient was NaN or infinite in 5 steps in a row" in done.stderr
+    assert not Path("trained").exists()

@@ -113,6 +113,15 @@ def test_a_forward_hook_changes_sampling_as_it_changes_training(precision, name)
     assert torch.equal(greedy(), before)
 
 
+def test_a_hook_that_would_never_run_is_refused():
+    policy = tiny(model_type="qwen3_moe")
+    with policy.get_submodule("model.decoder.layers.0.mlp.router").register_forward_hook(print):
+        for use in (lambda: update(policy, policy.get_optimizer()), lambda: policy.respond(["Hello"])):
+            with pytest.raises(NotImplementedError, match=r"TopKRouter would never run.* enclosing mlp"):
+                use()
+    update(policy, policy.get_optimizer())
+
+
 # Gradients
 
 
