@@ -39,7 +39,9 @@ def sample(model, rows, n):
     template = model.tokenizer.tokenizer.apply_chat_template
     prompts = [template(row["messages"], add_generation_prompt=True)["input_ids"] for row in rows for _ in range(n)]
     text = pad_sequence(list(map(torch.tensor, prompts)), batch_first=True, padding_value=model.tokenizer.eos_id)
+    model.prepare_for_inference()
     batch = model.infer({"text": text, "length": torch.tensor(list(map(len, prompts)))})
+    model.finish_inference()
     spans = zip(batch["response_tokens"], batch["prompt_lengths"], batch["response_lengths"], strict=True)
     answers = [model.tokenizer.ids_to_text(tokens[start:end].tolist()) for tokens, start, end in spans]
     rewards = [answer == json.dumps(rows[number // n]["order"]) for number, answer in enumerate(answers)]
@@ -52,10 +54,14 @@ def train_step(model, optimizer, rows, n=4):
     kept = (torch.arange(len(rows)) * n + best.indices)[best.values == 1]
     batch = {name: column[kept] for name, column in batch.items()}
     batch["mask"] = create_mask(batch["response_tokens"][:, 1:], batch["prompt_lengths"], batch["response_lengths"])
+    model.prepare_for_training()
     optimizer.zero_grad()
+    model.prepare_for_training_step()
     loss, _ = model.get_loss_and_metrics(batch, forward_only=False)
+    model.finish_training_step()
     clip_gradients(model, 1.0)
     optimizer.step()
+    model.finish_training()
     return f"reward {rewards.mean():.2f}, kept {len(kept)}, loss {loss:.3f}"
 
 

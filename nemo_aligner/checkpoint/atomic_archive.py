@@ -5,9 +5,9 @@ import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import torch
+from nemo.core import ModelPT
 
 from nemo_aligner.checkpoint.in_flight import failing_on_all_ranks
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
@@ -15,7 +15,7 @@ from nemo_aligner.compat.nemo.archive_writer import packing_in
 
 
 @contextlib.contextmanager
-def writing_atomically(path: Path, model: Any) -> Iterator[Path]:
+def writing_atomically(path: Path, model: ModelPT) -> Iterator[Path]:
     """Yield a staging path for `model`'s archive, and on exit rename that to `path`. Collective over all ranks.
 
     Raises:
