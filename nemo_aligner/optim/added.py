@@ -1,12 +1,14 @@
 """Trains the parameters that a subclass has added to the model. Every rank has a whole copy of them."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 from megatron.core import parallel_state
 from torch.nn import Parameter
 
+from nemo_aligner.common.log import note_once
+from nemo_aligner.compat.torch.live_optimizers import live_optimizers
 from nemo_aligner.optim import reduction
 from nemo_aligner.optim.plain import TrainedModel
 
@@ -21,15 +23,14 @@ def _is_of_megatron(module: torch.nn.Module) -> bool:
 
 
 class AddedParameters:
-    """Keeps the ranks' copies equal, and updates them as the model's optimizer would, with a state of its own.
+    """Reduces their gradients, and updates them as the model's optimizer would, with a state of its own.
 
     The optimizers of Megatron and their checkpoints have room only for the parameters of the model chunks.
     """
 
     def __init__(self, model: TrainedModel):
         self._model = model
-        self._agreed: set[Parameter] = set()
-        self._left_to_script: set[Parameter] = set()
+        self._live_optimizers = live_optimizers()
         self._states: dict[str, dict[str, Any]] = {}
 
     def by_name(self) -> dict[str, Parameter]:
@@ -45,33 +46,34 @@ class AddedParameters:
         return [parameter.grad for parameter in self.by_name().values() if parameter.grad is not None]
 
     def begin_backward(self) -> None:
-        """Give all ranks the first rank's initial values, and scale the gradients so that `reduce` reproduces them."""
+        """Scale the gradients so that `reduce` reproduces them."""
         for parameter in self._trained():
-            if parameter not in self._agreed:
-                torch.distributed.broadcast(parameter.detach(), src=0)
-                self._agreed.add(parameter)
             if parameter.grad is not None:
                 parameter.grad.div_(parallel_state.get_pipeline_model_parallel_world_size())
 
     def reduce(self) -> None:
         reduction.reduce_added_(self._trained())
 
-    def leave_to_script(self, parameters: Iterable[Parameter]) -> None:
-        """Stop updating these parameters, because an optimizer of the script does."""
-        self._left_to_script.update(parameters)
-
     def optimizers(self, optimizer_class: type, groups: list[dict[str, Any]]) -> Iterator[torch.optim.Optimizer]:
-        """Yield an optimizer for each parameter that is to be updated, with the settings of the model's `groups`."""
+        """Yield an optimizer for each parameter that a script has not put into one, with the settings of `groups`."""
         for name, parameter in self.by_name().items():
-            if parameter.grad is None or parameter in self._left_to_script:
+            if parameter.grad is None:
+                continue
+            if self._is_in_an_optimizer(parameter):
+                note_once(f"the script has put {name} into an optimizer; while that exists, nothing else trains it")
                 continue
             optimizer = optimizer_class([parameter], lr=groups[0]["lr"])
+            self._live_optimizers.discard(optimizer)
             (group,) = optimizer.param_groups
             group.update({key: groups[0][key] for key in optimizer.defaults if key in groups[0]})
             if "weight_decay" in group:
                 group["weight_decay"] = max(each["weight_decay"] for each in groups) if parameter.ndim > 1 else 0.0
             optimizer.state[parameter] = self._states.setdefault(name, {})
             yield optimizer
+
+    def _is_in_an_optimizer(self, parameter: Parameter) -> bool:
+        groups = (group for optimizer in self._live_optimizers for group in optimizer.param_groups)
+        return any(each is parameter for group in groups for each in group["params"])
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         """Return host copies of the optimizer state, by parameter name."""

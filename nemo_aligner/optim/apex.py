@@ -73,10 +73,10 @@ class ApexOptimizer(PlainOptimizer):
 
     def update(self, step: Callable[[], object], follows_edits: bool, dither_seed: int | None) -> None:
         if follows_edits and self._offload.num_bytes_away == 0:
-            follow_edits_(list(self._whole_masters()), dither_seed)
+            follow_edits_(list(self.masters()), dither_seed)
         step()
 
-    def _whole_masters(self) -> Iterator[Master]:
+    def masters(self) -> Iterator[Master]:
         """Yield the master weights that are stored in float32. The others are made from the weights in each step."""
         for bucket in self.optimizer.state["buckets"]:
             if bucket.params_shard is None or bucket.params_shard.dtype != torch.float32:

@@ -1,13 +1,12 @@
 """The gradients of optimizers that collect them in buffers of their own, which are visible as `main_grad`."""
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterator
 
 import torch
 from torch.nn import Parameter
 from torch.utils.hooks import RemovableHandle
 
-from nemo_aligner.common.rounding import dither_
 from nemo_aligner.optim import reduction
 from nemo_aligner.optim.masters import Master, follow_edits_
 from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, TrainedModel
@@ -122,9 +121,9 @@ class MainParamsOptimizer(BufferedOptimizer):
         self._reduce_in_backward(False)
 
     def _held_parameters(self) -> list[Parameter]:
-        return [master.parameter for master in self._masters()]
+        return [master.parameter for master in self.masters()]
 
-    def _masters(self) -> Iterable[Master]:
+    def masters(self) -> Iterator[Master]:
         groups = zip(self.optimizer.float16_groups, self.optimizer.fp32_from_float16_groups, strict=True)
         for parameters, masters in groups:
             for parameter, values in zip(parameters, masters, strict=True):
@@ -161,7 +160,7 @@ class MainParamsOptimizer(BufferedOptimizer):
         self._sum_tied_gradients()
 
     def update(self, step: Callable[[], object], follows_edits: bool, dither_seed: int | None) -> None:
-        masters = list(self._masters())
+        masters = list(self.masters())
         self._collect_gradients()
         if follows_edits:
             follow_edits_(masters, dither_seed)
@@ -172,10 +171,6 @@ class MainParamsOptimizer(BufferedOptimizer):
         finally:
             for master in masters:
                 master.values.grad = master.parameter.main_grad
-
-    def dither(self, seed: int) -> None:
-        for master in self._masters():
-            dither_(master.values, master.parameter, seed)
 
     def release(self) -> None:
         super().release()

@@ -13,14 +13,15 @@ from megatron.core.num_microbatches_calculator import reconfigure_num_microbatch
 from torch.nn import Parameter
 
 from nemo_aligner.common.device import on_cpu
-from nemo_aligner.common.log import log
+from nemo_aligner.common.log import log, warn_once
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.distributed.out_of_memory import Backoff
 from nemo_aligner.errors import ConfigError, NotFinite
-from nemo_aligner.optim import reduction, torch_hooks
+from nemo_aligner.optim import copies, reduction, torch_hooks
 from nemo_aligner.optim.added import AddedParameters
 from nemo_aligner.optim.buffered import after_backward
-from nemo_aligner.optim.masters import MasterWeights
+from nemo_aligner.optim.loaded_weights import LoadedWeights
+from nemo_aligner.optim.masters import MasterWeights, fresh_values
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.placement import StatePlacement
 from nemo_aligner.optim.plain import PlainOptimizer, SyncFuncs, TrainedModel
@@ -75,11 +76,13 @@ class Learner:
         self.optimizer: torch.optim.Optimizer | None = None
         self.placement = StatePlacement(self.kind.state_tensors)
         self.masters = MasterWeights()
+        self.loaded = LoadedWeights()
         self.added = AddedParameters(model)
         self.loading_backoff = Backoff(_LOADING_WARNING, self.free_spare_memory)
         self.is_in_backward = False
         self._is_prepared = False
         self._is_stepping = False
+        self._has_discarded_gradient = False
         self._clipped_norm: float | None = None
         self._grow: Callable[[Sequence[Parameter]], None] | None = None
         self._replaced_by_adapters: set[Parameter] = set()
@@ -160,7 +163,7 @@ class Learner:
         held = set(self.kind.held)
         missing = [parameter for parameter in self.kind.parameters if parameter.requires_grad and parameter not in held]
         if missing and self._grow is None:
-            name = next(name for name, parameter in self._model.named_parameters() if parameter is missing[0])
+            name = self._name_of(missing[0])
             raise ConfigError(
                 f"{name} was frozen when this optimizer was set up, and the optimizer of a whole run or of Apex cannot "
                 "take further parameters; set it up with them and freeze them afterwards, or use get_optimizer()"
@@ -212,6 +215,33 @@ class Learner:
         """Finish what an optimizer step has left to do on the weights."""
         self.masters.take_back(updates_weights=False)  # after a step that has raised
         self._is_stepping = False
+
+    def equalize_copies(self) -> None:
+        """Give all copies of a weight the first rank's values, as torch's DDP does when it starts. Collective."""
+        if self.is_exclusive:
+            return
+        copies.equalize_(list(self.added.by_name().values()), torch.distributed.group.WORLD)
+        if differing := copies.equalize_chunks_(self.kind.parameters):
+            warn_once(f"the ranks' copies of {self._name_of(differing[0])} differed, so all take the first rank's")
+
+    def _name_of(self, parameter: Parameter) -> str:
+        return next(name for name, each in self._model.named_parameters() if each is parameter)
+
+    def prepare_for_loading(self) -> None:
+        """Leave inference, and note the weights that a state dict or an archive is about to replace."""
+        self._leave_inference()
+        self.settle_weights()
+        self.loaded.before_weights(self.kind.parameters)
+
+    @torch.no_grad()
+    def _follow_loading(self) -> None:
+        """Start the master weights anew if other weights have been loaded since the last step."""
+        if self.is_exclusive or not self.loaded.have_outdated_masters(self.kind.parameters):
+            return
+        self.masters.values.clear()
+        with self.placement.copies.on_host():
+            for master in self.kind.masters():
+                master.values.view(-1).copy_(fresh_values(master, self.dither_seed))
 
     def _leave_inference(self) -> None:
         if self._sampling is not None:
@@ -293,6 +323,7 @@ class Learner:
         self.added.begin_backward()
         self.kind.begin_backward()
         self.is_in_backward = True
+        self._has_discarded_gradient = False
         self._clipped_norm = None
         self._choose_fusion()
 
@@ -308,6 +339,7 @@ class Learner:
         self._open_gradients()
         if parallel_state.get_pipeline_model_parallel_world_size() == 1:  # stages end at different times
             after_backward(self.reduce)
+            after_backward(self.equalize_copies)
 
     @torch.no_grad()
     def reduce(self) -> None:
@@ -372,6 +404,7 @@ class Learner:
         self.prepare_for_update()
         if not self._admits_gradients():
             return
+        self._follow_loading()
         self._is_stepping = True
         try:
             with torch.inference_mode(False), torch.no_grad():
@@ -380,16 +413,15 @@ class Learner:
             self.settle_weights()
 
     def _update(self, optimizer: torch.optim.Optimizer, own_step: Callable[[], object]) -> None:
-        if not self.kind.has_masters:
-            self._lend_masters(optimizer)
-        self.kind.update(own_step, follows_edits=not self.is_exclusive, dither_seed=self.dither_seed)
-        self.masters.take_back()
         inner_class = type(getattr(optimizer, "optimizer", optimizer))
         optimizer_class = torch.optim.AdamW if self.kind.is_distributed else inner_class
         for added_optimizer in self.added.optimizers(optimizer_class, optimizer.param_groups):
             self._lend_masters(added_optimizer)
             added_optimizer.step()
-            self.masters.take_back()
+        if not self.kind.has_masters:
+            self._lend_masters(optimizer)
+        self.kind.update(own_step, follows_edits=not self.is_exclusive, dither_seed=self.dither_seed)
+        self.masters.take_back()
         if not self.is_exclusive:
             self.kind.finish_param_sync()
 
@@ -413,12 +445,13 @@ class Learner:
             raise RuntimeError("this optimizer lacks the LoRA adapters that the model has got since; build a new one")
         if not self.kind.shows_gradients and not set(self.kind.held).isdisjoint(parameters):
             raise RuntimeError("the model's distributed_fused_adam has the gradients; step model.get_optimizer()")
+        torch_hooks.check_suits_layout(optimizer, parameters)
         self.settle_weights()
         self._leave_inference()
         self.reduce()
-        self.added.leave_to_script(parameters)
         if not self._admits_gradients():
             return False
+        self._follow_loading()
         self._lend_masters(optimizer)
         return True
 
@@ -433,9 +466,11 @@ class Learner:
             NotFinite: if that has happened in several steps in a row.
         """
         if self._is_gradient_finite():
-            self.num_skipped_steps = 0
+            if not self._has_discarded_gradient:  # a script's second optimizer finds no gradient at all
+                self.num_skipped_steps = 0
             return True
         self.zero_grad()
+        self._has_discarded_gradient = True
         self.num_skipped_steps += 1
         advice = "check the loss for NaN gradients, or lower the learning rate"
         if self.num_skipped_steps >= _MAX_SKIPPED_STEPS:

@@ -4,6 +4,7 @@ The parameters are the truth: a master weight only adds the bits that its parame
 master weight that no longer rounds to its parameter is reset, whatever has changed the parameter.
 """
 
+import weakref
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
@@ -41,10 +42,16 @@ def follow_edits_(masters: Sequence[Master], dither_seed: int | None) -> None:
     for master, is_edited in zip(masters, are_edited, strict=True):
         if is_edited:
             values = master.values.view(-1)
-            fresh = master.weights.float()
-            if dither_seed is not None:
-                dither_(fresh, master.parameter, dither_seed, master.start)
+            fresh = fresh_values(master, dither_seed)
             torch.where(values.to(master.parameter.dtype) == master.weights, values, fresh, out=values)
+
+
+def fresh_values(master: Master, dither_seed: int | None) -> torch.Tensor:
+    """Return the flat master weights with which training would start from the parameter's present values."""
+    values = master.weights.float()
+    if dither_seed is not None:
+        dither_(values, master.parameter, dither_seed, master.start)
+    return values
 
 
 def _is_edited(master: Master) -> torch.Tensor:
@@ -62,10 +69,12 @@ class MasterWeights:
         self.values: dict[Parameter, torch.Tensor] = {}
         self._lent: dict[torch.Tensor, Parameter] = {}
         self._borrower: torch.optim.Optimizer | None = None
+        self._with_hook: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
 
     def lend(self, optimizer: torch.optim.Optimizer, parameters: Container[Parameter], dither_seed: int | None) -> None:
         """Replace the bf16 ones among `parameters` in the optimizer by their master weights, with their gradients."""
         self._borrower = optimizer
+        self._take_back_before_hooks(optimizer)
         for group in optimizer.param_groups:
             for position, parameter in enumerate(group["params"]):
                 if parameter.dtype != torch.bfloat16 or parameter not in parameters:
@@ -77,6 +86,13 @@ class MasterWeights:
                 if parameter in optimizer.state:
                     optimizer.state[master] = _in_float32(optimizer.state.pop(parameter))
         follow_edits_([Master(parameter, 0, master) for master, parameter in self._lent.items()], dither_seed)
+
+    def _take_back_before_hooks(self, optimizer: torch.optim.Optimizer) -> None:
+        """Have a script's hooks after the step see the new weights, and let their edits last."""
+        if optimizer not in self._with_hook:
+            self._with_hook.add(optimizer)
+            handle = optimizer.register_step_post_hook(lambda *arguments: self.take_back())
+            optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
 
     @torch.no_grad()
     def take_back(self, updates_weights: bool = True) -> None:

@@ -9,10 +9,9 @@ from megatron.core.distributed import DistributedDataParallel
 from megatron.core.distributed.param_and_grad_buffer import shard_buffer
 from torch.nn import Parameter
 
-from nemo_aligner.common.rounding import dither_
 from nemo_aligner.optim import mcore_state, reduction
 from nemo_aligner.optim.buffered import BufferedOptimizer
-from nemo_aligner.optim.masters import follow_edits_
+from nemo_aligner.optim.masters import Master, follow_edits_
 from nemo_aligner.optim.mcore_state import MOMENTS, Shard
 from nemo_aligner.optim.offload import OptimizerOffload
 from nemo_aligner.optim.plain import Sync, SyncFuncs, TrainedModel
@@ -159,11 +158,9 @@ class McoreOptimizer(BufferedOptimizer):
             for group in distributed.shard_fp32_from_float16_groups:
                 yield from group
 
-    def dither(self, seed: int) -> None:
+    def masters(self) -> Iterator[Master]:
         for distributed in self.optimizer.distributed_optimizers:
-            for shard in mcore_state.shards_of(distributed):
-                if shard.master is not None:
-                    dither_(shard.main, shard.parameter, seed, shard.start)
+            yield from (shard.master for shard in mcore_state.shards_of(distributed) if shard.master is not None)
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """Finish setting up a new optimizer: create Adam's moments, and patch its step and its checkpoint methods.

@@ -8,8 +8,10 @@ from megatron.core import parallel_state
 from omegaconf import DictConfig
 from torch.nn import Parameter
 
+from nemo_aligner.common.rounding import dither_
 from nemo_aligner.layers.mixture_layer import is_of_parallel_expert
 from nemo_aligner.optim import reduction
+from nemo_aligner.optim.masters import Master
 from nemo_aligner.optim.offload import OptimizerOffload
 
 # One function, or one for each chunk of the model.
@@ -172,8 +174,14 @@ class PlainOptimizer:
         """
         return iter(())
 
+    def masters(self) -> Iterator[Master]:
+        """Return an iterator over the float32 master weights that the optimizer keeps itself."""
+        return iter(())
+
     def dither(self, seed: int) -> None:
         """Add noise below bf16's precision to the optimizer's master weights, so that they round stochastically."""
+        for master in self.masters():
+            dither_(master.values, master.parameter, seed, master.start)
 
     def complete(self, offload: OptimizerOffload, streams_state: bool) -> None:
         """Finish setting up a new optimizer; this base class only rejects `streams_state`.

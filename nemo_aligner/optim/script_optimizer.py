@@ -150,6 +150,7 @@ def complete_state_dict(learner: Learner, optimizer: torch.optim.Optimizer, sche
                 f"{place_in_words(model_parallel_place())}; each rank must save and load its own"
             )
         learner.settle_weights()
+        learner.loaded.before_masters()
         if learner.kind.has_masters:
             load_own_state_dict(state)
         else:
@@ -174,6 +175,8 @@ def _load_with_masters(
     """Load the state while the optimizer holds master weights, since torch would cast it to the parameters' bf16."""
     parameters = _parameters_of(optimizer)
     saved = {parameters[position]: values for position, values in state.get("master_weights", {}).items()}
+    for parameter in parameters:
+        learner.masters.values.pop(parameter, None)
     learner.masters.lend(optimizer, saved, learner.dither_seed)
     try:
         load(state)

@@ -6,10 +6,12 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import torch
+from megatron.core import parallel_state
 from torch.nn import Parameter
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from nemo_aligner.compat.torch.gradient_norm import take_over_clipping_norm
+from nemo_aligner.optim import reduction
 from nemo_aligner.optim.plain import PlainOptimizer
 
 
@@ -48,6 +50,19 @@ def zero_other_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) ->
     for parameter in _tensors_of(optimizer):
         if isinstance(parameter, Parameter) and parameter.grad is not None:
             parameter.grad = None if set_to_none else parameter.grad.zero_()
+
+
+def check_suits_layout(optimizer: torch.optim.Optimizer, parameters: Sequence[Parameter]) -> None:
+    """Raise RuntimeError for one of torch's optimizers that would take a rank's shard for a whole matrix or model."""
+    has_shards = parallel_state.get_tensor_model_parallel_world_size() > 1
+    splits_matrices = has_shards and any(getattr(each, "tensor_model_parallel", False) for each in parameters)
+    splits_model = reduction.ranks_of_one_model().size() > 1
+    needs_matrices = isinstance(optimizer, torch.optim.Muon | torch.optim.Adafactor)
+    if (needs_matrices and splits_matrices) or (isinstance(optimizer, torch.optim.LBFGS) and splits_model):
+        raise RuntimeError(
+            f"{type(optimizer).__name__} would see only this rank's part of the weights; use data parallelism alone, "
+            "or an optimizer that updates each number by itself, such as AdamW"
+        )
 
 
 @functools.cache

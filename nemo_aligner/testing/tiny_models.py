@@ -128,6 +128,7 @@ def save_tiny_model(folder: str | Path, model_type: str = "llama", seed: int = 0
             if parameter.ndim == 1:  # norms start as ones, which would hide a kernel that ignores them
                 parameter.data += 0.2 * torch.randn_like(parameter)
     transformers.logging.disable_progress_bar()
+    model.should_save_on_this_rank = lambda is_main_process: True  # every rank has a folder of its own
     model.bfloat16().float().save_pretrained(folder)
     return save_tokenizer(Path(folder), _CHAT_TEMPLATE)
 

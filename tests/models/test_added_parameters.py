@@ -58,16 +58,28 @@ def test_it_is_saved_in_archives_and_state_dicts(tmp_path, has_adapters, log_lin
     assert second.log_z == first.log_z
 
 
-def test_a_script_may_give_it_an_optimizer_of_its_own():
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_script_may_give_it_an_optimizer_of_its_own_for_a_while(order):
     policy = tiny(model_class=Balance)
     own = torch.optim.SGD([policy.log_z], lr=0.01)
     for _ in range(2):
         policy.zero_grad()
         backward(policy)
         expected = (policy.log_z - 0.01 * policy.log_z.grad).item()
-        own.step()
-        policy.get_optimizer().step()
+        for optimizer in [own, policy.get_optimizer()][::order]:
+            optimizer.step()
         assert policy.log_z.item() == pytest.approx(expected)
+    del own, optimizer
+    update(policy, policy.get_optimizer())
+    assert policy.log_z.item() != pytest.approx(expected)
+
+
+def test_a_script_may_give_it_a_group_of_its_own():
+    policy = tiny(model_class=Balance)
+    optimizer = policy.get_optimizer()
+    optimizer.add_param_group({"params": [policy.log_z], "lr": 0.0})
+    update(policy, optimizer)
+    assert policy.log_z == 0 != policy.log_z.grad
 
 
 def test_another_policy_as_an_attribute_is_not_part_of_it():

@@ -237,6 +237,50 @@ def test_weights_can_be_edited_frozen_and_unfrozen_at_any_time(precision, optimi
         assert 0 < (weights_of(policy)[name] - before[name]).norm() < 0.05 * before[name].norm()
 
 
+def copied_state(owner):
+    return copy.deepcopy(owner.state_dict())
+
+
+def with_small_steps(optimizer_name):
+    """Return a bf16 policy and an optimizer whose updates are mostly too small to change a weight."""
+    policy = tiny(precision="bf16", optimizer_name=optimizer_name)
+    optimizer = optimizer_of(policy, optimizer_name)
+    for group in optimizer.param_groups:
+        group.update(lr=1e-5, eps=1e-8, betas=(0.0, 0.0))
+    return policy, optimizer
+
+
+@pytest.mark.parametrize("optimizer_name", ["adamw", "distributed", "torch"])
+def test_loading_the_first_weights_undoes_small_updates_but_a_swap_keeps_them(optimizer_name):
+    policy, optimizer = with_small_steps(optimizer_name)
+    first = copied_state(policy)
+
+    def trial(swaps):
+        policy.load_state_dict(first)
+        for _ in range(3):
+            update(policy, optimizer)
+            for state in (first, copied_state(policy)) if swaps else ():
+                policy.load_state_dict(state)
+        return weights_of(policy)
+
+    expected = trial(swaps=False)
+    for swaps in (False, True):
+        trial(swaps)
+        assert not changed_since(expected, policy)
+
+
+@pytest.mark.parametrize("optimizer_name", ["adamw", "distributed", "torch"])
+def test_a_hook_after_the_step_sees_and_edits_the_new_weights(optimizer_name):
+    policy = tiny(precision="bf16", optimizer_name=optimizer_name)
+    optimizer = optimizer_of(policy, optimizer_name)
+    matrix = policy.get_parameter(MATRIX)
+    seen = [matrix.detach().clone()]
+    optimizer.register_step_post_hook(lambda *arguments: seen.append(matrix.detach().clone()))
+    optimizer.register_step_post_hook(lambda *arguments: matrix.data.clamp_(max=0))
+    update(policy, optimizer)
+    assert not torch.equal(*seen) and torch.equal(matrix, seen[1].clamp(max=0))
+
+
 @in_each_precision
 @pytest.mark.parametrize("optimizer_name", ["adamw", "distributed"])
 def test_the_optimizer_of_a_run_follows_freezing_and_edits_but_cannot_grow(precision, optimizer_name):

@@ -45,8 +45,10 @@ def test_a_gradient_that_is_not_finite_leaves_no_trace(precision, optimizer_name
 
 def test_five_skipped_steps_in_a_row_are_an_error():
     policy = tiny()
+    second = torch.optim.SGD([policy.get_parameter(MATRIX)])
     for _ in range(4):
         spoiled_update(policy, policy.get_optimizer())
+        second.step()
     with pytest.raises(FloatingPointError, match="in 5 steps in a row"):
         spoiled_update(policy, policy.get_optimizer())
 

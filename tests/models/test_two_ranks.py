@@ -10,6 +10,7 @@ from transformers import AutoModelForCausalLM
 from nemo_aligner import load_policy
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.offload import OptimizerOffload
+from nemo_aligner.testing import save_tiny_model
 from tests.support.combinations.cases import LAYOUTS
 from tests.support.habits import ADAM, EMBEDDING, backward, changed_since, flat, random_batch, tiny, update, weights_of
 from tests.support.launch import run_ranks
@@ -192,3 +193,44 @@ def mistakes_with_shards(rank, folder, layout):
 @pytest.mark.parametrize("layout", ["tp", "pp"])
 def test_one_ranks_part_is_not_taken_for_the_whole(folder, layout):
     run_ranks(mistakes_with_shards, 2, folder, layout)
+
+
+class RandomHead(Balance):
+    def __init__(self, cfg, trainer):
+        super().__init__(cfg, trainer)
+        self.log_z.data.normal_()
+        self.register_buffer("noise", torch.randn(3))
+
+
+def with_random_edits(rank, folder, layout):
+    torch.manual_seed(rank)
+    policy = load(folder, layout, model_class=RandomHead)
+    loaded = [policy.log_z.item(), *policy.noise.tolist()]
+    norm = torch.nn.init.normal_(policy.get_parameter("model.decoder.final_layernorm.weight"))
+    loss, _ = policy.get_loss_and_metrics(random_batch(), forward_only=True)
+    assert update(policy, policy.get_optimizer()) == pytest.approx(loss)
+    return loaded, norm.tolist()
+
+
+@pytest.mark.parametrize("layout", ["dp", "tp"])
+def test_weights_that_each_rank_has_drawn_become_equal(folder, layout):
+    first, second = run_ranks(with_random_edits, 2, folder, layout)
+    assert first == second
+
+
+def with_an_optimizer_of_whole_matrices(rank, folder):
+    policy = load(folder, "tp")
+    with pytest.raises(RuntimeError, match="Adafactor would see only this rank's part"):
+        update(policy, torch.optim.Adafactor(policy.parameters()))
+
+
+def test_an_optimizer_of_whole_matrices_is_refused_for_shards(folder):
+    run_ranks(with_an_optimizer_of_whole_matrices, 2, folder)
+
+
+def writes_a_tiny_model(rank, folder):
+    return save_tiny_model(folder / f"of_rank{rank}").joinpath("model.safetensors").exists()
+
+
+def test_each_rank_can_write_a_tiny_model(folder):
+    assert run_ranks(writes_a_tiny_model, 2, folder) == [True, True]

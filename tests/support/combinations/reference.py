@@ -69,7 +69,7 @@ class Reference:
             return False
         is_norm_or_bias = re.search(r"norm|ln_|bias$", name) is not None
         if self.case["optimizer"] == "adamw":
-            return is_norm_or_bias or re.search(r"A_log|\.D$|\.conv(1d)?\.weight", name) is not None
+            return is_norm_or_bias or re.search(r"A_log|sinks|\.D$|\.conv(1d)?\.weight", name) is not None
         return is_norm_or_bias or weight.ndim == 1
 
     def step(self, max_norm):

@@ -79,6 +79,7 @@ def add_adapters_(model: Policy, peft: Mapping, follows_model_seed: bool = False
 
 
 def _load(model: Policy, path: str, key: str) -> None:
+    model.learner.prepare_for_loading()
     load_adapters_(model, path, key)
     with opened(path, key, only={CONFIG_FILE, ADDED_WEIGHTS_FILE}) as archive:
         load_added_weights_(model, read_added_weights(archive.folder))

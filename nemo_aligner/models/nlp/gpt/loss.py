@@ -48,6 +48,7 @@ def run_batch(policy: Policy, packed: passes.PackedPasses, batch: Mapping, forwa
     Collective over the job; all ranks get the result. It lacks "nll" if that is the loss.
     """
     share = BatchShare(policy, batch)
+    policy.learner.equalize_copies()
     if forward_only:
         set_sync_funcs(policy, forward_only=True)
     with contextlib.nullcontext() if forward_only else policy.learner.backward_pass():

@@ -10,6 +10,7 @@ from nemo_aligner.common.device import current_device
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt import actor_config, lora_setup
 from nemo_aligner.models.nlp.gpt.protocol import Policy
+from nemo_aligner.optim.copies import checksums
 from nemo_aligner.optim.reduction import tied_copy
 
 _TIED_COPIES = "the first pipeline stage's word_embeddings and the last stage's output_layer are copies of one weight"
@@ -51,7 +52,7 @@ def _check_tied_copies(policy: Policy, is_trained: bool) -> None:
         return
     differences = torch.zeros(2, dtype=torch.int64, device=current_device())
     if (weight := tied_copy(chunks)) is not None:
-        differences[0] = weight.detach().view(torch.int16).sum()
+        differences[0] = checksums([weight])[0]
         differences[1] = weight.requires_grad
         differences *= 1 if chunks[0].pre_process else -1
     torch.distributed.all_reduce(differences, group=parallel_state.get_model_parallel_group())

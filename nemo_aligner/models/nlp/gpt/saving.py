@@ -18,7 +18,7 @@ from nemo_aligner.models.nlp.gpt.lora import sharded_adapters
 from nemo_aligner.models.nlp.gpt.lora_base import record_base
 from nemo_aligner.models.nlp.gpt.operations import operation
 from nemo_aligner.models.nlp.gpt.protocol import Policy
-from nemo_aligner.models.nlp.gpt.state_dicts import added_weights, load_added_weights_
+from nemo_aligner.models.nlp.gpt.state_dicts import added_weights, load_added_weights_, share_added_weights_
 from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.package_info import __version__
 
@@ -64,6 +64,7 @@ def sharded_state_dict(policy: Policy, prefix: str = "") -> ShardedStateDict | N
 def on_restore(policy: Policy, folder: Path, stored_cfg: DictConfig) -> None:
     """Finish restoring from the extracted archive in `folder`, whose own config is `stored_cfg`."""
     load_added_weights_(policy, read_added_weights(folder))
+    share_added_weights_(policy)
     if ModelSettings.view(policy.cfg).seed not in (stored_cfg.get("seed"), _DEFAULT_SEED):
         policy.randomness.follow_model_seed()
 

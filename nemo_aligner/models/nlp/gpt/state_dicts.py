@@ -14,7 +14,7 @@ from nemo_aligner.models.nlp.gpt.lora import adapter_state
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.optim.added import added_modules
 
-# With model parallelism, the key of `model_parallel_place` as a tensor, which survives what scripts do to the values.
+# With model parallelism, the key of `model_parallel_place` as floats, which survive casts and averages.
 _PLACE = "model_parallel_place"
 _EXTRA_STATE = "._extra_state"  # Transformer Engine's FP8 scales, and None in other layers
 
@@ -36,7 +36,7 @@ def state_dict(
         if value is not None and (name in added or _is_saved_weight(policy, name)):
             state[key] = value
     if not has_whole_model(model_parallel_place()):
-        state[prefix + _PLACE] = torch.tensor(model_parallel_place())
+        state[prefix + _PLACE] = torch.tensor(model_parallel_place(), dtype=torch.float32)
     return state
 
 
@@ -80,8 +80,7 @@ def load_state_dict(
         log.warning(f"the state dict lacks {', '.join(missing)}, which keeps its value")
     shared = {name: value for name, value in given.items() if name in own and value is not None}
     _check_shapes(shared, own)
-    policy.sampler.leave()
-    policy.learner.settle_weights()
+    policy.learner.prepare_for_loading()
     with torch.inference_mode(False):
         torch.nn.Module.load_state_dict(policy, shared, strict=False)
     return _IncompatibleKeys(missing, unexpected)
@@ -110,6 +109,14 @@ def added_weights(policy: Policy) -> dict[str, torch.Tensor]:
     names = _added_names(policy)
     whole = torch.nn.Module.state_dict(policy) if names else {}
     return {name: value.to("cpu", copy=True) for name, value in whole.items() if name in names}
+
+
+def share_added_weights_(policy: Policy) -> None:
+    """Give all ranks the first rank's values of what a subclass has added, which may be random. Collective."""
+    if _added_names(policy) and torch.distributed.is_initialized():
+        of_first_rank = [added_weights(policy)]
+        torch.distributed.broadcast_object_list(of_first_rank, src=0)
+        load_added_weights_(policy, of_first_rank[0])
 
 
 def load_added_weights_(policy: Policy, weights: Mapping[str, torch.Tensor]) -> None:

@@ -1,0 +1,44 @@
+"""Keeps the ranks' copies of a weight equal, whatever a script has done to them."""
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from megatron.core import parallel_state
+from torch.distributed import ProcessGroup
+from torch.nn import Parameter
+
+from nemo_aligner.common.device import current_device
+from nemo_aligner.layers.mixture_layer import is_of_parallel_expert
+
+
+def checksums(weights: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Return an exact checksum of each tensor's bits, int64 [tensors] on the device."""
+    words = (weight.detach().reshape(-1).view(torch.int16) for weight in weights)
+    sums = [each.sum(dtype=torch.int16).to(current_device()) for each in words]  # a wider sum would copy the tensor
+    return torch.stack(sums).long()
+
+
+def equalize_(weights: Sequence[Parameter], group: ProcessGroup) -> list[Parameter]:
+    """Give all ranks of the group the first rank's values, and return the weights whose values have differed."""
+    if not weights or group.size() == 1:
+        return []
+    own = checksums(weights)
+    extremes = torch.stack([own, -own])
+    torch.distributed.all_reduce(extremes, torch.distributed.ReduceOp.MAX, group=group)
+    spreads = extremes.sum(0).tolist()
+    differing = [weight for weight, spread in zip(weights, spreads, strict=True) if spread]
+    for weight in differing:
+        torch.distributed.broadcast(weight.data, group=group, group_src=0)
+    return differing
+
+
+def equalize_chunks_(weights: Sequence[Parameter]) -> list[Parameter]:
+    """Apply `equalize_` to the weights of the model chunks, over the ranks that hold the same part. Collective."""
+    unsplit = [weight for weight in weights if not getattr(weight, "tensor_model_parallel", False)]
+    dense = [weight for weight in weights if not is_of_parallel_expert(weight)]
+    experts = [weight for weight in weights if is_of_parallel_expert(weight)]
+    return [
+        *equalize_(unsplit, parallel_state.get_tensor_model_parallel_group()),
+        *equalize_(dense, parallel_state.get_data_parallel_group()),
+        *equalize_(experts, parallel_state.get_data_modulo_expert_parallel_group()),
+    ]
