@@ -71,6 +71,10 @@ class AddedParameters:
             optimizer.state[parameter] = self._states.setdefault(name, {})
             yield optimizer
 
+    def without_optimizer(self) -> list[Parameter]:
+        """Return the parameters that no script has put into an optimizer."""
+        return [parameter for parameter in self.by_name().values() if not self._is_in_an_optimizer(parameter)]
+
     def _is_in_an_optimizer(self, parameter: Parameter) -> bool:
         groups = (group for optimizer in self._live_optimizers for group in optimizer.param_groups)
         return any(each is parameter for group in groups for each in group["params"])

@@ -120,7 +120,7 @@ class Learner:
             return loss
 
         def zero_grad(optimizer: torch.optim.Optimizer, set_to_none: bool = True) -> None:
-            self.zero_grad(set_to_none)
+            self._zero([*self.kind.parameters, *self.added.without_optimizer()], set_to_none)
             torch_hooks.zero_other_gradients(optimizer, set_to_none)
 
         optimizer.step = MethodType(step, optimizer)  # torch's schedulers expect a bound method
@@ -349,9 +349,12 @@ class Learner:
             self.kind.reduce_gradients(self.is_exclusive)
             self.added.reduce()
 
-    @torch.no_grad()
     def zero_grad(self, set_to_none: bool = True) -> None:
-        for parameter in [*self.kind.parameters, *self.added.by_name().values()]:
+        self._zero([*self.kind.parameters, *self.added.by_name().values()], set_to_none)
+
+    @torch.no_grad()
+    def _zero(self, parameters: Sequence[Parameter], set_to_none: bool) -> None:
+        for parameter in parameters:
             if set_to_none:
                 parameter.grad = None
             elif parameter.grad is not None:

@@ -188,7 +188,7 @@ class McoreOptimizer(BufferedOptimizer):
         with self._offload.on_host():
             for distributed in self.optimizer.distributed_optimizers:
                 states |= mcore_state.state_by_name(distributed, names)
-        return {"held": [names[parameter] for parameter in self.held], "state": states}
+        return {"held": [names[each] for each in self.held if each in names], "state": states}
 
     def load_state_by_name(self, saved: Mapping[str, Any]) -> None:
         """Load a result of `state_by_name`. Collective over the replicas if that had other parameters."""

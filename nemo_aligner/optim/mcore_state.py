@@ -140,6 +140,8 @@ def state_by_name(distributed: DistributedOptimizer, names: Mapping[Parameter, s
     adam = distributed.optimizer
     states = {}
     for shard in shards_of(distributed):
+        if shard.parameter not in names:  # a script has replaced it
+            continue
         tensors = {key: tensor.to("cpu", copy=True) for key, tensor in _tensors_of(adam, shard).items()}
         step = adam.state[shard.main].get("step", adam.param_groups[shard.group].get("step", 0))
         states[names[shard.parameter]] = {"start": shard.start, "step": int(step), **tensors}

@@ -15,6 +15,7 @@ from nemo_aligner.layers.target_logprobs import TargetLogprobs, add_piece_
 from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.settings import TrainingSettings
+from nemo_aligner.run.setup import init_using_ptl
 from tests.support.packed_steps import ROW_WIDTH, ROWS
 from tests.support.rounding import assert_only_rounding
 from tests.support.tiny import load_actor, save_gpt2_like
@@ -147,7 +148,8 @@ def test_packed_equals_padded(actor, monkeypatch, micro_batch_size, num_packs):
 def test_gradients_are_sent_with_the_last_pack_alone(tiny_nemo):
     """Replicas may have different numbers of packs: sending with each pack would wait for one that never comes."""
     llama = load_actor(tiny_nemo, precision="bf16", megatron_amp_O2=True, rs={"training.max_tokens_per_pack": 9})
-    optimizer = llama.configure_optimizers()
+    init_using_ptl(llama.trainer, llama, None, [])
+    optimizer = llama.optimizers(use_pl_optimizer=False)
     optimizer._async_grad_allreduce = True  # as on GPUs with several replicas
     sends = []
     weight = llama.model.embedding.word_embeddings.weight

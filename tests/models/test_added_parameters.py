@@ -68,6 +68,7 @@ def test_a_script_may_give_it_an_optimizer_of_its_own_for_a_while(order):
         expected = (policy.log_z - 0.01 * policy.log_z.grad).item()
         for optimizer in [own, policy.get_optimizer()][::order]:
             optimizer.step()
+            optimizer.zero_grad()
         assert policy.log_z.item() == pytest.approx(expected)
     del own, optimizer
     update(policy, policy.get_optimizer())

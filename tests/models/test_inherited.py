@@ -237,6 +237,17 @@ def test_weights_can_be_edited_frozen_and_unfrozen_at_any_time(precision, optimi
         assert 0 < (weights_of(policy)[name] - before[name]).norm() < 0.05 * before[name].norm()
 
 
+@pytest.mark.parametrize("optimizer_name", ["adamw", "distributed"])
+def test_a_replaced_parameter_is_trained(optimizer_name):
+    policy = tiny(optimizer_name=optimizer_name)
+    update(policy, policy.get_optimizer())
+    layer = policy.get_submodule(MATRIX.removesuffix(".weight"))
+    layer.weight = torch.nn.Parameter(layer.weight.detach() / 2)
+    before = weights_of(policy)
+    update(policy, policy.get_optimizer())
+    assert changed_since(before, policy) == before.keys()
+
+
 def copied_state(owner):
     return copy.deepcopy(owner.state_dict())
 
@@ -375,17 +386,38 @@ def test_adapters_load_only_onto_their_base_model(tmp_path):
     base.add_adapter(LoraPEFTConfig(base.cfg))
     base.save_to(adapters := tmp_path / "adapters.nemo")
     load_policy(tmp_path / "base.nemo", "trainer.precision=bf16").load_adapters(adapters)
+    tuned = load_policy(tmp_path / "base.nemo", "++model.optim.eps=1e-8")
+    for _ in range(5):
+        tuned.learn(["Hello"], ["there"], relative_lr=1e-4)
     other = tiny(seed=1)
     for load in (
         lambda: other.load_adapters(adapters),
+        lambda: tuned.load_adapters(adapters),
         lambda: tiny(LORA, f"model.peft.restore_from_path={adapters}", seed=1),
     ):
-        with pytest.raises(ConfigError, match=r"were trained on .*, whose weights differ by \d+\.\d% from"):
+        with pytest.raises(ConfigError, match=r"were trained on .*, whose weights differ by \d+\.\d+% from"):
             load()
     assert not other.use_peft
 
 
+def test_an_edit_of_the_base_model_is_not_lost_in_saving_adapters(tmp_path):
+    policy = tiny(LORA)
+    policy.get_parameter(EMBEDDING).data[5] = 0
+    for use in (lambda: backward(policy), lambda: policy.save_to(tmp_path / "adapters.nemo")):
+        with pytest.raises(ConfigError, match="a base weight has changed"):
+            use()
+
+
 # Lightning and NeMo
+
+
+@pytest.mark.parametrize("optimizer_name", ["adamw", "distributed"])
+def test_the_ways_of_lightning_and_nemo_to_an_optimizer(optimizer_name):
+    policy = tiny(optimizer_name=optimizer_name)
+    with pytest.raises(NotImplementedError, match=r"call get_optimizer\(\)"):
+        policy.setup_optimization()
+    assert policy.configure_optimizers() is policy.get_optimizer() is policy.configure_optimizers()
+    assert update(policy, policy.get_optimizer()) > backward(policy)
 
 
 def new_trainer():

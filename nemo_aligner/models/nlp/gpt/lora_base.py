@@ -19,7 +19,9 @@ _KEY = "base_sample"  # in the config: a line for each matrix, with its name and
 # Tensor parallelism splits these by rows, so its first rank has the whole first row.
 _MATRICES = ("self_attention.linear_qkv.weight", "mlp.linear_fc1.weight")
 _NUM_VALUES = 32
-_TOLERANCE = 0.01  # relative to the sample's norm; rounding to bf16 moves no weight by more than 0.008 of its size
+# Rounding to bf16 moves no weight by more than 0.008 of its size, while training moves the small weights by far more.
+_RELATIVE_TOLERANCE = 0.01
+_ABSOLUTE_TOLERANCE = 1e-7  # above the spacing of float16's smallest numbers
 
 
 def _sampled_matrices(num_layers: int) -> Iterator[tuple[int, str]]:
@@ -66,12 +68,13 @@ def check_same_base(adapters: DictConfig, model: DictConfig, sample: Mapping[str
         if name in sample:
             recorded += map(float, values)
             found += sample[name]
-    distance = torch.dist(torch.tensor(recorded), torch.tensor(found))
-    size = torch.tensor(recorded).norm()
-    if distance > _TOLERANCE * size:
+    expected = torch.tensor(recorded)
+    actual = torch.tensor(found)
+    if not torch.allclose(actual, expected, rtol=_RELATIVE_TOLERANCE, atol=_ABSOLUTE_TOLERANCE):
+        difference = torch.dist(actual, expected) / expected.norm()
         raise ConfigError(
             f"{where}: its adapters were trained on {_name_of(adapters)}, whose weights differ by "
-            f"{distance / size:.1%} from those of this model, {_name_of(model)}; give their own base model"
+            f"{difference:.2%} from those of this model, {_name_of(model)}; give their own base model"
         )
 
 

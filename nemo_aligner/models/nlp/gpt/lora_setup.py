@@ -10,6 +10,7 @@ import torch
 from nemo.collections.nlp.modules.common.megatron.adapters.parallel_adapters import AdapterName
 from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
 from omegaconf import DictConfig, OmegaConf, open_dict
+from torch.nn import Parameter
 
 from nemo_aligner.checkpoint.added_weights import ADDED_WEIGHTS_FILE, read_added_weights
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, opened
@@ -29,6 +30,7 @@ from nemo_aligner.models.nlp.gpt.lora_settings import (
 )
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.nlp.gpt.state_dicts import load_added_weights_
+from nemo_aligner.optim.copies import checksums
 
 _TARGETS = {
     AdapterName.LORA_KQV_ADAPTER: "attention_qkv",
@@ -73,6 +75,7 @@ def add_adapters_(model: Policy, peft: Mapping, follows_model_seed: bool = False
     model.fixed_settings.pop("optim", None)
     model.fixed_settings |= values_at(model.cfg, ("peft.peft_scheme", "peft.lora_tuning"))
     model.setup_complete = True  # from now on, NeMo's state dicts and archives have only the adapters
+    model.base_checksums = _base_checksums(model)
     record_base(model)
     if path is not None:
         _load(model, path, PEFT_KEY)
@@ -151,10 +154,11 @@ def check_has_adapters(model: Policy, changes_or_saves: bool) -> None:
     """Raise ConfigError if the config asks for adapters that the model lacks, and the caller's result depends on them.
 
     New adapters change no output, so they matter only if the caller `changes_or_saves` the weights. Such a caller also
-    gets the error if the model has adapters, and another of its parameters is no longer frozen.
+    gets the error if the model has adapters, and another of its parameters has changed or is no longer frozen.
     """
     if model.use_peft and changes_or_saves:
         _check_base_is_frozen(model)
+        _check_base_is_unchanged(model)
     scheme = OmegaConf.select(model.cfg, "peft.peft_scheme") or "none"
     if model.use_peft or scheme == "none":
         return
@@ -168,10 +172,26 @@ def check_has_adapters(model: Policy, changes_or_saves: bool) -> None:
         )
 
 
+def _base_weights(model: Policy) -> list[tuple[str, Parameter]]:
+    pairs = (pair for chunk in model.get_model_module_list() for pair in chunk.named_parameters("model"))
+    return [(name, parameter) for name, parameter in pairs if ".adapter_layer." not in name]
+
+
+def _base_checksums(model: Policy) -> list[int]:
+    return checksums(parameter for _, parameter in _base_weights(model)).tolist()
+
+
+def _check_base_is_unchanged(model: Policy) -> None:
+    if not model.learner.is_exclusive and model.base_checksums != _base_checksums(model):
+        raise ConfigError(
+            "a base weight has changed, but a model with LoRA saves only its adapters; undo that, or edit a model "
+            "without adapters, call save_to, and add the adapters then"
+        )
+
+
 def _check_base_is_frozen(model: Policy) -> None:
-    base = (pair for chunk in model.get_model_module_list() for pair in chunk.named_parameters("model"))
-    for name, parameter in base:
-        if parameter.requires_grad and ".adapter_layer." not in name:
+    for name, parameter in _base_weights(model):
+        if parameter.requires_grad:
             raise ConfigError(
                 f"{name} requires a gradient, but a model with LoRA trains and saves only its adapters; freeze it "
                 "again, or train without LoRA and freeze the other parameters"

@@ -94,7 +94,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.packed_passes = PackedPasses(self, training)
         self.reference_weights: ReferenceWeights | None = None
         self.weight_rms: float | None = None
+        self.base_checksums: list[int] | None = None  # of the weights to which LoRA adapters were added
         self.is_saving_archive = False
+        self.is_building_optimizer = False
         self.rs_trainer_state: dict[str, int] | None = None  # these three are stored by `on_save_checkpoint`
         self.rs_extra_state: dict[str, str] = {}
         self.rs_settings: dict | None = None
@@ -422,6 +424,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     on_save_checkpoint = saving.on_save_checkpoint
     on_load_checkpoint = saving.on_load_checkpoint
     configure_optimizers = optimizer_setup.configure_optimizers
+    setup_optimization = optimizer_setup.setup_optimization
     setup_mcore_distributed_parallel = optimizer_setup.setup_mcore_distributed_parallel
     setup_megatron_optimization = optimizer_setup.setup_megatron_optimization
     setup_optimizer_param_groups = optimizer_setup.setup_optimizer_param_groups

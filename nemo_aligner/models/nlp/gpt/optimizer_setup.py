@@ -35,7 +35,12 @@ _ADAMW_DEFAULTS = {"weight_decay": 0.01, "betas": (0.9, 0.999), "eps": 1e-8}  # 
 
 
 def configure_optimizers(policy: Policy) -> Any:
-    """Build the optimizer of a run, whose checkpoints NeMo can write, and return it as Lightning expects."""
+    """Build the optimizer of a run, whose checkpoints NeMo can write, and return it as Lightning expects.
+
+    Before `init_using_ptl`, return `get_optimizer()`.
+    """
+    if not _is_in_a_run(policy):
+        return get_optimizer(policy)
     with operation(policy, changes_or_saves=True):
         _prepare(policy)
         optimizers = _build_with_nemo(policy)
@@ -59,7 +64,7 @@ def get_optimizer(policy: Policy) -> torch.optim.Optimizer:
     has_apex = importlib.util.find_spec(APEX) is not None
     need = "Apex; use mcore_distributed_optim or adamw"
     check_needs((f"model.optim.name={name}", kind_of(name).needs_apex, need, has_apex))
-    with operation(policy, changes_or_saves=True), _without_schedule(policy):
+    with operation(policy, changes_or_saves=True), _outside_lightning(policy):
         _prepare(policy)
         if policy.use_mcore_dist_optim:
             _hand_out_sharded_adam(policy)
@@ -136,7 +141,7 @@ def _hand_out_sharded_adam(policy: Policy) -> None:
 
     def rebuild(parameters: list[Parameter]) -> None:
         learner.kind.release()
-        with torch.inference_mode(False), _without_schedule(policy):
+        with torch.inference_mode(False), _outside_lightning(policy):
             with _requiring_gradients(parameters):
                 policy.setup_mcore_distributed_parallel()
             _build_with_nemo(policy)
@@ -148,13 +153,15 @@ def _hand_out_sharded_adam(policy: Policy) -> None:
 
 
 @contextlib.contextmanager
-def _without_schedule(policy: Policy) -> Iterator[None]:
-    """Hide `optim.sched` from NeMo, which would look for its length in Lightning's data loader."""
+def _outside_lightning(policy: Policy) -> Iterator[None]:
+    """Let NeMo build an optimizer, without `optim.sched`, whose length it would seek in Lightning's data loader."""
     with open_dict(policy.cfg):
         schedule = policy.cfg.optim.pop("sched", None)
+    policy.is_building_optimizer = True
     try:
         yield
     finally:
+        policy.is_building_optimizer = False
         if schedule is not None:
             with open_dict(policy.cfg):
                 policy.cfg.optim.sched = schedule
@@ -199,6 +206,10 @@ def set_training_data(policy: MegatronGPTModel, dataloader: DataLoader | None, d
     policy._train_ds = dataset
 
 
+def _is_in_a_run(policy: Policy) -> bool:
+    return hasattr(policy, "_train_ds")
+
+
 # The hooks that NeMo calls while it builds an optimizer
 
 
@@ -224,9 +235,13 @@ def _stand_ins(policy: Policy) -> list[Parameter]:
     return [min(group, key=torch.numel) for group in (matrices, vectors) if group]
 
 
+def setup_optimization(policy: Policy, *args: Any, **kwargs: Any) -> Any:
+    if not (_is_in_a_run(policy) or policy.is_building_optimizer):
+        raise NotImplementedError("setup_optimization alone builds only a part of the optimizer; call get_optimizer()")
+    return MegatronGPTModel.setup_optimization(policy, *args, **kwargs)
+
+
 def setup_megatron_optimization(policy: Policy, optim_config: dict[str, Any]) -> OptimizerConfig:
-    if not isinstance(policy.model[0], DistributedDataParallel):
-        raise ConfigError("setup_optimization alone cannot build mcore_distributed_optim; call model.get_optimizer()")
     settings = MegatronGPTModel.setup_megatron_optimization(policy, _ADAMW_DEFAULTS | optim_config)
     settings.clip_grad = 0.0  # the learner clips the gradients, as for all other optimizers
     settings.adam_eps = optim_config.get("eps", settings.adam_eps)

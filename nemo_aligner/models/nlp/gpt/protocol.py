@@ -42,7 +42,9 @@ class Policy(SteppedModel, GeneratingModel, Protocol):
     reference_weights: ReferenceWeights | None
     weight_rms: float | None
     restored_from: str | None
+    base_checksums: list[int] | None
     is_saving_archive: bool
+    is_building_optimizer: bool
     rs_trainer_state: dict[str, int] | None
     rs_extra_state: dict[str, str]
     rs_settings: dict | None

@@ -15,7 +15,6 @@ from nemo_aligner.checkpoint.finite import check_finite
 from nemo_aligner.common.stored_files import FORMAT_KEY, SETTINGS_FORMAT
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora import sharded_adapters
-from nemo_aligner.models.nlp.gpt.lora_base import record_base
 from nemo_aligner.models.nlp.gpt.operations import operation
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.nlp.gpt.state_dicts import added_weights, load_added_weights_, share_added_weights_
@@ -42,8 +41,6 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
     policy.sampler.leave()  # inference has changed the config
     with operation(policy, changes_or_saves=True):
         check_finite(policy.named_parameters())
-        if policy.use_peft:
-            record_base(policy)
         policy.is_saving_archive = True
         try:
             with writing_atomically(path, policy) as staged:
