@@ -1,5 +1,7 @@
 """Finds the hooks that a script has put on a model's modules, which code that reads the weights directly would miss."""
 
+from collections.abc import Callable
+
 import torch
 
 _LIBRARIES = ("nemo_aligner.", "megatron.", "nemo.", "apex.", "pytorch_lightning.", "transformer_engine.")
@@ -10,10 +12,12 @@ def has_script_hook(module: torch.nn.Module) -> bool:
     hooks = [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]
     if "forward" in vars(module):
         hooks.append(module.forward)
-    if not hooks:
-        return False
-    functions = (getattr(hook, "func", hook) for hook in hooks)  # of a `functools.partial`
-    return any(not str(getattr(function, "__module__", "")).startswith(_LIBRARIES) for function in functions)
+    return not all(map(is_of_a_library, hooks))
+
+
+def is_of_a_library(hook: Callable) -> bool:
+    function = getattr(hook, "func", hook)  # of a `functools.partial`
+    return str(getattr(function, "__module__", "")).startswith(_LIBRARIES)
 
 
 def hooked_modules(model: torch.nn.Module) -> list[str]:

@@ -9,6 +9,7 @@ from torch.nn import Parameter
 
 from nemo_aligner.common.log import note_once
 from nemo_aligner.compat.torch.live_optimizers import live_optimizers
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim import reduction
 from nemo_aligner.optim.plain import TrainedModel
 
@@ -38,6 +39,18 @@ class AddedParameters:
         for name, module in added_modules(self._model).items():
             parameters |= dict(module.named_parameters(name))
         return parameters
+
+    def check_is_on_all_ranks(self) -> None:
+        """Raise ConfigError on all ranks if one of them lacks a parameter. Collective."""
+        if not torch.distributed.is_initialized() or torch.distributed.get_world_size() == 1:
+            return
+        names = [set(self.by_name())] * torch.distributed.get_world_size()
+        torch.distributed.all_gather_object(names, names[0])
+        if partial := sorted(set.union(*names) - set.intersection(*names)):
+            raise ConfigError(
+                f"only some ranks have the parameter {partial[0]}; create it on every rank, even if only one pipeline "
+                "stage uses it"
+            )
 
     def _trained(self) -> list[Parameter]:
         return [parameter for parameter in self.by_name().values() if parameter.requires_grad]

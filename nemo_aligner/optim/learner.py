@@ -5,7 +5,7 @@ import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from types import MethodType
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from megatron.core import parallel_state
@@ -104,7 +104,7 @@ class Learner:
     def hand_out(
         self, optimizer: torch.optim.Optimizer, grow: Callable[[Sequence[Parameter]], None] | None = None
     ) -> None:
-        """Make `optimizer` the one that callers step, and route its `step` and `zero_grad` through this object.
+        """Make `optimizer` the one that callers step, and route its methods through this object.
 
         Args:
             grow: adds parameters to the optimizer; None if it cannot take any.
@@ -112,6 +112,7 @@ class Learner:
         self.optimizer = optimizer
         self._grow = grow
         own_step = optimizer.step
+        own_load = optimizer.load_state_dict
 
         @functools.wraps(own_step)
         def step(optimizer: torch.optim.Optimizer, closure: Callable[[], float] | None = None) -> float | None:
@@ -123,6 +124,11 @@ class Learner:
             self._zero([*self.kind.parameters, *self.added.without_optimizer()], set_to_none)
             torch_hooks.zero_other_gradients(optimizer, set_to_none)
 
+        def load_state_dict(*args: Any, **kwargs: Any) -> None:
+            own_load(*args, **kwargs)
+            self.loaded.after_masters()
+
+        optimizer.load_state_dict = load_state_dict
         optimizer.step = MethodType(step, optimizer)  # torch's schedulers expect a bound method
         optimizer.zero_grad = MethodType(zero_grad, optimizer)
 
@@ -220,6 +226,7 @@ class Learner:
         """Give all copies of a weight the first rank's values, as torch's DDP does when it starts. Collective."""
         if self.is_exclusive:
             return
+        self.added.check_is_on_all_ranks()
         copies.equalize_(list(self.added.by_name().values()), torch.distributed.group.WORLD)
         if differing := copies.equalize_chunks_(self.kind.parameters):
             warn_once(f"the ranks' copies of {self._name_of(differing[0])} differed, so all take the first rank's")

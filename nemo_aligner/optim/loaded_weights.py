@@ -25,7 +25,7 @@ class LoadedWeights:
         if self._checksums_before is None:
             self._checksums_before = checksums(parameters)
 
-    def before_masters(self) -> None:
+    def after_masters(self) -> None:
         self._has_loaded_masters = True
 
     def have_outdated_masters(self, parameters: Sequence[Parameter]) -> bool:

@@ -17,6 +17,7 @@ from nemo_aligner.optim.masters import Master
 from nemo_aligner.optim.offload import OptimizerOffload
 
 _PART_SIZE = 1 << 26  # parameters; a larger tensor is a part of its own
+_ONLY_SETTINGS = "only_settings"
 MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
@@ -210,8 +211,21 @@ def _tensors_of(adam: torch.optim.Optimizer, shard: Shard) -> dict[str, torch.Te
 
 
 def save_and_restore_where_it_is(wrapper: torch.optim.Optimizer, offload: OptimizerOffload) -> None:
-    """Patch the optimizer's save and load methods so that checkpoints read and write offloaded state on the host."""
+    """Patch the optimizer's save and load methods so that checkpoints read and write offloaded state on the host.
+
+    Its plain `state_dict` has only the settings, so loading that raises ValueError.
+    """
     describe = wrapper.sharded_state_dict
+    settings_of = wrapper.state_dict
+    load = wrapper.load_state_dict
+
+    def load_state_dict(state_dict: Any) -> None:
+        if _ONLY_SETTINGS in state_dict:
+            raise ValueError(
+                "this is the state dict of a run's mcore_distributed_optim, which lacks Adam's moments; resume from "
+                "the run's checkpoint, or call get_optimizer() in place of init_using_ptl"
+            )
+        load(state_dict)
 
     def sharded_state_dict(*args: Any, **kwargs: Any) -> dict:
         _count_steps_alike(wrapper.distributed_optimizers)
@@ -222,6 +236,8 @@ def save_and_restore_where_it_is(wrapper: torch.optim.Optimizer, offload: Optimi
                     value.data = value.data.detach()  # another object, which stays on the host
         return state
 
+    wrapper.state_dict = lambda: {_ONLY_SETTINGS: settings_of()}
+    wrapper.load_state_dict = load_state_dict
     wrapper.sharded_state_dict = sharded_state_dict
     for name in ("load_state_dict", "reload_model_params", "save_parameter_state", "load_parameter_state"):
         setattr(wrapper, name, offload.on_host()(getattr(wrapper, name)))

@@ -150,7 +150,6 @@ def complete_state_dict(learner: Learner, optimizer: torch.optim.Optimizer, sche
                 f"{place_in_words(model_parallel_place())}; each rank must save and load its own"
             )
         learner.settle_weights()
-        learner.loaded.before_masters()
         if learner.kind.has_masters:
             load_own_state_dict(state)
         else:

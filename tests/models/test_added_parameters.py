@@ -89,3 +89,5 @@ def test_another_policy_as_an_attribute_is_not_part_of_it():
     policy.teacher = tiny(seed=1)
     update(policy, policy.get_optimizer())
     assert list(policy.state_dict()) == names
+    policy.add_adapter(LoraPEFTConfig(policy.cfg))
+    assert [name for name, _ in policy.teacher.named_parameters()] == names

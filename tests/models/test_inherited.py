@@ -248,6 +248,26 @@ def test_a_replaced_parameter_is_trained(optimizer_name):
     assert changed_since(before, policy) == before.keys()
 
 
+def with_the_optimizer_of_a_run(optimizer_name):
+    policy = tiny("~model.optim.sched", precision="bf16", optimizer_name=optimizer_name)
+    init_using_ptl(policy.trainer, policy, None, [])
+    return policy, policy.get_optimizer()
+
+
+def test_the_state_dict_of_a_runs_optimizer_resumes_exactly_or_is_refused():
+    policy, optimizer = with_the_optimizer_of_a_run("adamw")
+    resumed, resumed_optimizer = with_the_optimizer_of_a_run("adamw")
+    update(policy, optimizer)
+    resumed.load_state_dict(copied_state(policy))
+    resumed_optimizer.load_state_dict(copied_state(optimizer))
+    update(policy, optimizer)
+    update(resumed, resumed_optimizer)
+    assert not changed_since(weights_of(policy), resumed)
+    _, sharded = with_the_optimizer_of_a_run("distributed")
+    with pytest.raises(ValueError, match="lacks Adam's moments"):
+        sharded.load_state_dict(sharded.state_dict())
+
+
 def copied_state(owner):
     return copy.deepcopy(owner.state_dict())
 
@@ -384,6 +404,8 @@ def test_adapters_load_only_onto_their_base_model(tmp_path):
     update(base, base.get_optimizer())  # so that bf16 has to round its weights
     base.save_to(tmp_path / "base.nemo")
     base.add_adapter(LoraPEFTConfig(base.cfg))
+    with pytest.raises(ConfigError, match="is the base model"):
+        base.save_to(tmp_path / "base.nemo")
     base.save_to(adapters := tmp_path / "adapters.nemo")
     load_policy(tmp_path / "base.nemo", "trainer.precision=bf16").load_adapters(adapters)
     tuned = load_policy(tmp_path / "base.nemo", "++model.optim.eps=1e-8")

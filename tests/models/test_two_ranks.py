@@ -202,6 +202,22 @@ class RandomHead(Balance):
         self.register_buffer("noise", torch.randn(3))
 
 
+class HeadOnLastStage(Balance):
+    def __init__(self, cfg, trainer):
+        super().__init__(cfg, trainer)
+        if not self.model.post_process:
+            del self.log_z
+
+
+def with_a_parameter_on_one_stage(rank, folder):
+    with pytest.raises(ConfigError, match="only some ranks have the parameter log_z"):
+        load(folder, "pp", model_class=HeadOnLastStage)
+
+
+def test_a_parameter_on_one_stage_is_refused_on_all(folder):
+    run_ranks(with_a_parameter_on_one_stage, 2, folder)
+
+
 def with_random_edits(rank, folder, layout):
     torch.manual_seed(rank)
     policy = load(folder, layout, model_class=RandomHead)

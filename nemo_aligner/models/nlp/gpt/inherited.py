@@ -1,7 +1,12 @@
 """The methods of torch, Lightning and NeMo that cannot work for the policy, each with what to call instead."""
 
 from collections.abc import Callable
-from typing import NoReturn
+from typing import Any, NoReturn
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from nemo_aligner.layers.hooks import is_of_a_library
 
 _ADVICE = {
     (
@@ -46,6 +51,14 @@ def refusing_unsupported_methods[Class: type](policy_class: Class) -> Class:
         for name in names:
             method = _refusal(f"{policy_class.__name__}.{name} {advice}")
             setattr(policy_class, name, classmethod(method) if name in _CLASS_METHODS else method)
+    refuse_hook = vars(policy_class)["register_forward_hook"]
+
+    def register_forward_hook(policy: torch.nn.Module, hook: Callable, **options: Any) -> RemovableHandle:
+        # Lightning's model summary hooks every module, also a reference policy that is another policy's attribute.
+        register = torch.nn.Module.register_forward_hook if is_of_a_library(hook) else refuse_hook
+        return register(policy, hook, **options)
+
+    policy_class.register_forward_hook = register_forward_hook  # type: ignore[attr-defined]
     return policy_class
 
 

@@ -95,6 +95,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.reference_weights: ReferenceWeights | None = None
         self.weight_rms: float | None = None
         self.base_checksums: list[int] | None = None  # of the weights to which LoRA adapters were added
+        self.whole_archives: set[str] = set()  # that `save_to` has written; adapters may not replace them
         self.is_saving_archive = False
         self.is_building_optimizer = False
         self.rs_trainer_state: dict[str, int] | None = None  # these three are stored by `on_save_checkpoint`

@@ -43,6 +43,7 @@ class Policy(SteppedModel, GeneratingModel, Protocol):
     weight_rms: float | None
     restored_from: str | None
     base_checksums: list[int] | None
+    whole_archives: set[str]
     is_saving_archive: bool
     is_building_optimizer: bool
     rs_trainer_state: dict[str, int] | None

@@ -36,7 +36,7 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
     path = Path(save_path)
     if path.is_dir():
         raise ConfigError(f"{path} is a folder; give the archive's path, such as {path}/model.nemo")
-    if policy.use_peft and str(path.resolve()) == policy.restored_from:
+    if policy.use_peft and str(path.resolve()) in (policy.restored_from, *policy.whole_archives):
         raise ConfigError(f"{path} is the base model, which the adapters alone would replace; give another path")
     policy.sampler.leave()  # inference has changed the config
     with operation(policy, changes_or_saves=True):
@@ -49,6 +49,8 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
                     append_added_weights(staged, added_weights(policy))
         finally:
             policy.is_saving_archive = False
+    if not policy.use_peft:
+        policy.whole_archives.add(str(path.resolve()))
 
 
 def sharded_state_dict(policy: Policy, prefix: str = "") -> ShardedStateDict | None:

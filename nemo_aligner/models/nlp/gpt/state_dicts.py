@@ -113,10 +113,13 @@ def added_weights(policy: Policy) -> dict[str, torch.Tensor]:
 
 def share_added_weights_(policy: Policy) -> None:
     """Give all ranks the first rank's values of what a subclass has added, which may be random. Collective."""
-    if _added_names(policy) and torch.distributed.is_initialized():
-        of_first_rank = [added_weights(policy)]
-        torch.distributed.broadcast_object_list(of_first_rank, src=0)
-        load_added_weights_(policy, of_first_rank[0])
+    if not torch.distributed.is_initialized() or torch.distributed.get_world_size() == 1:
+        return
+    policy.learner.added.check_is_on_all_ranks()
+    of_first_rank = [added_weights(policy)]
+    torch.distributed.broadcast_object_list(of_first_rank, src=0)
+    names = _added_names(policy)  # a buffer may be on one stage only
+    load_added_weights_(policy, {name: value for name, value in of_first_rank[0].items() if name in names})
 
 
 def load_added_weights_(policy: Policy, weights: Mapping[str, torch.Tensor]) -> None:
