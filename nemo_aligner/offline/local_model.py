@@ -84,6 +84,7 @@ def local_model(
         f"model.tensor_model_parallel_size={sizes[0]}",
         f"model.pipeline_model_parallel_size={sizes[1]}",
         f"model.global_batch_size={num_nodes * per_node}",
+        "model.rs.length_params.min_length=0",
         f"model.rs.generation.speculative_samples={may_speculate}",
         f"{ROUNDING}={chosen_rounding(rounding)}",
         *([] if precision is None else [f"{PRECISION}={trainer_precision(precision)}"]),

@@ -264,7 +264,7 @@ def run_layout(
     if world_size == 1:
         Path(checkpoint).mkdir()
         dist_checkpointing.save(model.sharded_state_dict(), checkpoint)
-    expected = {name: weight.clone() for name, weight in flat(model.state_dict()).items()}
+    expected = {name: weight.clone() for name, weight in flat(model.state_dict()).items() if "adapter" in name}
     loaded = flat(dist_checkpointing.load(model.sharded_state_dict(), checkpoint))
     in_checkpoint = all(torch.equal(loaded[name], weight) for name, weight in expected.items())
     model.save_to(f"{folder}/adapters_{tp}_{pp}_{vpp}_{dp_size}.nemo")

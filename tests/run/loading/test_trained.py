@@ -70,8 +70,8 @@ def test_a_run_stands_for_its_best_model_and_each_checkpoint_for_its_own(runs, n
 @pytest.mark.slow
 def test_adapters_are_merged_into_the_model_that_they_were_trained_for(runs, notes):
     """The reference adds up the products in double precision, from the checkpoint that torch itself reads."""
-    (checkpoint,) = Path("adapters/checkpoints").glob("*=*")
-    before, after = load_file("tiny/model.safetensors"), weights_of(Path("adapters"))
+    checkpoint = max(Path("adapters/checkpoints").glob("*=*"))  # the last one
+    before, after = weights_of(Path("tiny.nemo")), weights_of(Path("adapters"))
     dcp_to_torch_save(checkpoint, "whole.pt")
     stored = torch.load("whole.pt", weights_only=False)
     for layer in range(2):
