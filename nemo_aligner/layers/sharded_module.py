@@ -37,7 +37,7 @@ def wait_for_parameters(*modules: torch.nn.Module) -> None:
         NotImplementedError: if a script has put a hook on one of them, which would never run.
     """
     for module in modules:
-        if has_script_hook(module):
+        if has_script_hook(module) or module._backward_hooks or module._backward_pre_hooks:
             raise NotImplementedError(
                 f"a hook on this {type(module).__name__} would never run, because its layer reads the weights without "
                 "calling it; put the hook on the enclosing mlp, self_attention or embedding"

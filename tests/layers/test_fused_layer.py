@@ -1,6 +1,7 @@
 """A fused layer over a pack, compared with the modules of the same layer, and when those are used instead."""
 
 import weakref
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -112,15 +113,23 @@ PARTS = [
 ]  # fmt: skip
 
 
+def is_expert(layer, part):
+    return is_mixture(layer) and part.startswith("mlp.")
+
+
+def refusal_if_expert(layer, part):
+    """The layer reads an expert's weights without calling it."""
+    return pytest.raises(NotImplementedError, match="would never run") if is_expert(layer, part) else nullcontext()
+
+
 @pytest.mark.parametrize("part", PARTS)
 @pytest.mark.parametrize("kind", ["forward", "forward_pre", "full_backward", "full_backward_pre"])
 def test_modules_that_have_hooks_are_called(layer, calls, part, kind):
     called = []
     handle = getattr(part_of(layer, part), f"register_{kind}_hook")(lambda *args: called.append(part))
-    outcome(layer)
-    handle.remove()
-    is_of_expert = is_mixture(layer) and part.startswith("mlp.")  # its weight is read once optimizers' hooks have run
-    assert called == [part] * (kind == "forward_pre" or not is_of_expert) and not calls
+    with handle, refusal_if_expert(layer, part):
+        outcome(layer)
+    assert called == ([] if is_expert(layer, part) else [part]) and not calls
 
 
 @pytest.mark.parametrize("part", PARTS)
@@ -131,7 +140,8 @@ def test_modules_that_were_replaced_or_have_another_forward_are_called(layer, ca
     outcome(layer)
     module.__class__ = kind
     module.forward = lambda *args, **kwargs: forward(*args, **kwargs)
-    outcome(layer)
+    with refusal_if_expert(layer, part):
+        outcome(layer)
     del module.forward
     assert not calls
 
