@@ -83,7 +83,7 @@ class RolloutGenerator:
         return EngineStream(engine, needs, end_strings, self._explaining)
 
     def converse(self, needs: Mapping[Prompt, Need], request: SamplingRequest, longest: int) -> RolloutStream:
-        """As `begin`, for a request that has tools; see `ConversationStream`."""
+        """Begin to sample multi-turn rollouts with the request's tools; see `ConversationStream`."""
         return ConversationStream(
             self._started_engine(), needs, request.environments, self._model.tokenizer, self._decoding(request),
             self._end_strings(request), longest, functools.partial(_random_numbers, request), self._explaining,

@@ -109,7 +109,7 @@ def _receive_stray_gradient(parameter: Parameter, gradient: torch.Tensor) -> Non
 
 
 def after_backward(callback: Callable[[], None]) -> None:
-    """From within a backward pass, have autograd call `callback` once that pass has ended, as torch's DDP does."""
+    """Queue `callback` for the end of the running backward pass, as torch's DDP does."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 

@@ -34,7 +34,7 @@ _LOADING_WARNING = (
 
 
 class Sampling(Protocol):
-    """What competes with training for a model's weights and its GPU memory."""
+    """The sampler, which competes with training for the model's weights and GPU memory."""
 
     def leave(self) -> None:
         """End inference, after finishing whatever is being sampled."""
@@ -212,7 +212,7 @@ class Learner:
             self.open()
 
     def close(self) -> None:
-        """Finish the weights' all-gather, and make room for inference."""
+        """End the training phase, and offload the optimizer state for inference."""
         self.settle_weights()
         self.offload()
         self._is_prepared = False

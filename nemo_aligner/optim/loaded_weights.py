@@ -15,7 +15,7 @@ from nemo_aligner.optim.copies import checksums
 
 
 class LoadedWeights:
-    """What a script has loaded since the last optimizer step."""
+    """Records whether a script has loaded weights or master weights since the last optimizer step."""
 
     def __init__(self) -> None:
         self._checksums_before: torch.Tensor | None = None

@@ -39,7 +39,7 @@ _waiting: weakref.WeakKeyDictionary[torch.optim.Optimizer, list[GradientOwner]] 
 
 
 def watch(owner: GradientOwner, parameters: Iterable[Parameter]) -> None:
-    """From now on, tell `owner` of each step and each clipping that involves one of these parameters."""
+    """Route each later optimizer step and gradient clipping of these parameters through `owner`."""
     _install()
     _parameter_ids.pop(owner, None)
     _parameter_ids[owner] = {id(parameter) for parameter in parameters}

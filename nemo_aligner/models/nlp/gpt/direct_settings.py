@@ -51,7 +51,7 @@ _DEFAULT_LENGTHS = {"max_length": 256, "min_length": 0}
 
 @dataclass(frozen=True)
 class DirectSettings:
-    """What a policy's `respond`, `sample` and `learn` use apart from its config.
+    """The settings of `respond`, `sample` and `learn` that are not in the policy's config.
 
     Attributes:
         unchosen_lengths: the entries of `rs.length_params` that are a run's defaults, which nobody has chosen.

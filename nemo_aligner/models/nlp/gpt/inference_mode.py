@@ -105,7 +105,7 @@ class InferenceMode:
                     setattr(owner, name, value)
 
     def gather_experts(self) -> None:
-        """With expert parallelism, give each replica copies of all experts until `leave`. Collective."""
+        """All-gather expert-parallel MoE weights, and keep the copies until `leave`. Collective."""
         for mixture in mixtures_of(self._policy.get_model_module_list()):
             mixture.gather()
 

@@ -1,4 +1,4 @@
-"""What every operation of the policy begins with, whether it samples, computes a loss or saves."""
+"""Checks the policy and sets the autograd modes before it samples, computes a loss or saves."""
 
 import contextlib
 from collections.abc import Iterator

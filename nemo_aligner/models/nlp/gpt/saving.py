@@ -1,4 +1,4 @@
-"""What the policy writes into archives and into a run's checkpoints, and what it reads from them."""
+"""Saves and restores the policy's state in `.nemo` archives and in a run's checkpoints."""
 
 from pathlib import Path
 from typing import Any
@@ -54,7 +54,7 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
 
 
 def sharded_state_dict(policy: Policy, prefix: str = "") -> ShardedStateDict | None:
-    """With LoRA, return only the adapters; and None during `save_to`, so that NeMo writes its adapter format."""
+    """Return the sharded weights, or only the LoRA adapters. In `save_to`, None selects NeMo's adapter format."""
     if not policy.use_peft:
         return NLPAdapterModelMixin.sharded_state_dict(policy, prefix=prefix)
     return None if policy.is_saving_archive else sharded_adapters(policy)
