@@ -22,12 +22,14 @@ from nemo_aligner.package_info import (  # noqa: F401
 
 if TYPE_CHECKING:  # for editors
     from nemo_aligner.commands.api.jobs import convert_model, evaluate, generate, score, train  # noqa: F401
+    from nemo_aligner.commands.api.load_reward import load_reward  # noqa: F401
     from nemo_aligner.distributed.launch.quiet_terminal import log_to_file  # noqa: F401
     from nemo_aligner.run.load_policy import load_policy  # noqa: F401
 
 _MODULES_OF_FUNCTIONS = {
     **dict.fromkeys(("train", "generate", "evaluate", "score", "convert_model"), "commands.api.jobs"),
     "load_policy": "run.load_policy",
+    "load_reward": "commands.api.load_reward",
     "log_to_file": "distributed.launch.quiet_terminal",
 }
 

@@ -32,11 +32,11 @@ class ClippedTrainer(RSTrainer):
         batches = list(dataloader_iter)
         old_logprobs: deque[torch.Tensor] = deque()
 
-        def record(model: torch.nn.Module, pack: Pack) -> torch.Tensor:
+        def record(model: torch.nn.Module, pack: Pack, query: None) -> torch.Tensor:
             old_logprobs.append(packed_forward(model, pack))
             return old_logprobs[-1]
 
-        def clipped_ratios(model: torch.nn.Module, pack: Pack) -> torch.Tensor:
+        def clipped_ratios(model: torch.nn.Module, pack: Pack, query: None) -> torch.Tensor:
             return (packed_forward(model, pack) - old_logprobs.popleft()).exp().clamp(max=MAX_RATIO)
 
         self.model.prepare_for_training()

@@ -307,6 +307,11 @@ def _complete(host: _HostCheckpointIO, parts: list[Path], obsolete: list[Path], 
         share(written, other)
     for part in parts:
         save_config(host.config, part)
+    commit(partial, obsolete)
+
+
+def commit(partial: Path, obsolete: list[Path]) -> None:
+    """Sync the finished checkpoints in `partial`, and put them in place of the `obsolete` ones in one atomic step."""
     names = [os.path.relpath(path, partial.parent) for path in obsolete]
     (partial / ".list").write_text("\n".join(names))
     _sync(partial)

@@ -73,6 +73,30 @@ class Episode:
     is_well_formed: bool = True
 
 
+class OpenText(str):
+    """The text of a response that has no EOS token, because it was truncated or ended at a stop string.
+
+    It refers to its rollout, also after `strip`, so that training on it does not teach the model to end there.
+    """
+
+    rollout: "Rollout"
+
+    @classmethod
+    def of(cls, text: str, rollout: "Rollout") -> "OpenText":
+        open_text = cls(text)
+        open_text.rollout = rollout
+        return open_text
+
+    def strip(self, chars: str | None = None, /) -> "OpenText":
+        return self.of(super().strip(chars), self.rollout)
+
+    def lstrip(self, chars: str | None = None, /) -> "OpenText":
+        return self.of(super().lstrip(chars), self.rollout)
+
+    def rstrip(self, chars: str | None = None, /) -> "OpenText":
+        return self.of(super().rstrip(chars), self.rollout)
+
+
 @dataclass(eq=False)
 class Rollout:
     """A response to a prompt.
@@ -131,6 +155,18 @@ class Rollout:
         return self.completion
 
     @property
+    def text(self) -> str:
+        """Return the response's last turn with any reasoning in a `<think>` block, and without a stop string."""
+        answer = self.parsed.answer
+        text = answer.prefill + answer.inline
+        return text if self.is_end and not self.parsed.stop_string else OpenText.of(text, self)
+
+    @property
+    def row(self) -> dict:
+        """Return the dataset row of the prompt."""
+        return self.prompt.record
+
+    @property
     def has_reasoning(self) -> bool:
         """False if it has no `completion` yet."""
         return self.completion is not None and self.completion.answer.has_reasoning
@@ -178,12 +214,18 @@ class Rollout:
         """A response that is not imitated can still be penalized."""
         return self.is_fit or self.weight < 0
 
-    def loss_mask(self) -> torch.Tensor:
-        """float32 [L - 1]: 1 where the prediction of the next token is trained on, as the model has sampled it."""
-        mask, first = torch.zeros(len(self.tokens) - 1), len(self.before) - 1
+    @property
+    def mask(self) -> torch.Tensor:
+        """Return float32 [L - 1] for `tokens`: entry t is 1 if the model has sampled token t + 1."""
+        mask = torch.zeros(len(self.before) + len(self.response) - 1)
+        first = len(self.before) - 1
         for start, end in self.own_parts:
-            mask[first + start : first + end] = self.is_in_loss
+            mask[first + start : first + end] = 1
         return mask
+
+    def loss_mask(self) -> torch.Tensor:
+        """Return `mask` if a run trains on this rollout, and otherwise zeros."""
+        return self.mask * self.is_in_loss
 
 
 class RolloutBatch(MutableMapping[str, torch.Tensor]):

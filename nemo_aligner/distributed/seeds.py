@@ -2,7 +2,8 @@
 
 import contextlib
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import numpy as np
 import torch
@@ -40,6 +41,27 @@ class GeneratorStates:
         np.random.set_state(self._numpy)
         for generator, state in self._torch:
             generator.set_state(state)
+
+
+def stored_generators() -> dict[str, Any]:
+    """Return the states of this rank's global generators as numbers and tensors, for a checkpoint."""
+    kind, key, *position = np.random.get_state()
+    device = current_device()
+    return {
+        "python": random.getstate(),
+        "numpy": (kind, np.asarray(key).tolist(), *position),
+        "torch": torch.get_rng_state(),
+        "gpu": torch.cuda.get_rng_state(device) if device.type == "cuda" else None,
+    }
+
+
+def restore_generators(states: Mapping[str, Any]) -> None:
+    """Load a result of `stored_generators`."""
+    random.setstate(states["python"])
+    np.random.set_state(states["numpy"])
+    torch.set_rng_state(states["torch"])
+    if states["gpu"] is not None and current_device().type == "cuda":
+        torch.cuda.set_rng_state(states["gpu"], current_device())
 
 
 @contextlib.contextmanager

@@ -117,7 +117,7 @@ def shard_target_logits(logits: torch.Tensor, shard_target: torch.Tensor, maxima
 
     `shard_target` [B, S] int64 is the target's index relative to this shard; outside [0, V/TP) it lies in another one.
     """
-    here, place = _locate(shard_target, logits.size(-1))
+    here, place = locate(shard_target, logits.size(-1))
     return torch.where(here, logits.gather(-1, place.unsqueeze(-1)).squeeze(-1) - maxima, 0)
 
 
@@ -136,7 +136,7 @@ def shard_gradient(
         grad_log_probs: [B, S], gradient of the loss for each log-probability.
     """
     grad_log_probs = grad_log_probs.to(maxima.dtype)
-    here, place = _locate(shard_target, logits.size(-1))
+    here, place = locate(shard_target, logits.size(-1))
     per_position = (maxima, -grad_log_probs / exp_sums, place, grad_log_probs * here)
     gradient = torch.empty_like(logits)
     chunks = _split_positions(gradient, logits, *(tensor.unsqueeze(-1) for tensor in per_position))
@@ -146,7 +146,7 @@ def shard_gradient(
     return gradient
 
 
-def _locate(shard_target: torch.Tensor, shard_size: int) -> tuple[torch.Tensor, torch.Tensor]:
+def locate(shard_target: torch.Tensor, shard_size: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Mask of the targets that lie in this shard, and the indices clamped into it."""
     return (shard_target >= 0) & (shard_target < shard_size), shard_target.clamp(0, shard_size - 1)
 

@@ -22,7 +22,8 @@ from nemo_aligner.layers.embedding import can_add_in_place, embed
 from nemo_aligner.layers.packing import Pack
 from nemo_aligner.layers.recurrent_layer import RecurrentLayer
 from nemo_aligner.layers.spec import ScaledDotProductAttention
-from nemo_aligner.layers.target_logprobs import TargetLogprobs
+from nemo_aligner.layers.target_logprobs import OutputLayer, TargetLogprobs
+from nemo_aligner.layers.token_statistics import Query, StatisticsOfHidden
 
 
 def unsupported_by_packing(gpt_model: torch.nn.Module) -> str | None:
@@ -41,12 +42,12 @@ def unsupported_by_packing(gpt_model: torch.nn.Module) -> str | None:
     return None
 
 
-def packed_forward(model: torch.nn.Module, pack: Pack) -> torch.Tensor:
+def packed_forward(model: torch.nn.Module, pack: Pack, query: Query | None = None) -> torch.Tensor:
     """Run a model chunk over a pack that is on its device.
 
     Returns:
-        On the last stage the log-probabilities of `pack.targets_R`, float32 [R]; on others hidden states for the next,
-        [T, 1, H], or [T/TP, 1, H] with sequence parallelism.
+        On the last stage the log-probabilities of `pack.targets_R`, float32 [R], or with a `query` the table of
+        token_statistics.py. On others hidden states for the next, [T, 1, H], or [T/TP, 1, H] with sequence parallelism.
     """
     gpt_model = get_attr_wrapped_model(model, "pre_process", return_model_obj=True)
 
@@ -55,7 +56,7 @@ def packed_forward(model: torch.nn.Module, pack: Pack) -> torch.Tensor:
 
     def logprobs(hidden_T1H, weight=None, **_):
         layer = gpt_model.output_layer
-        logprobs_R = _target_logprobs(layer, hidden_T1H, layer.weight if weight is None else weight, pack)
+        logprobs_R = _target_logprobs(layer, hidden_T1H, layer.weight if weight is None else weight, pack, query)
         return logprobs_R.unsqueeze(1), None  # [positions, rows], transposed by GPTModel
 
     with contextlib.ExitStack() as patches:
@@ -85,19 +86,19 @@ def _other_forward(module: torch.nn.Module, forward: Callable) -> Iterator[None]
 
 
 def _target_logprobs(
-    layer: ColumnParallelLinear, hidden_T1H: torch.Tensor, weight_VH: torch.Tensor, pack: Pack
+    layer: ColumnParallelLinear, hidden_T1H: torch.Tensor, weight_VH: torch.Tensor, pack: Pack, query: Query | None
 ) -> torch.Tensor:
     if layer.sequence_parallel:
         hidden_T1H = gather_from_sequence_parallel_region(hidden_T1H, tensor_parallel_output_grad=True)
     hidden_RH = hidden_T1H.squeeze(1).index_select(0, pack.loss_positions_R)
     dtype = torch.get_autocast_dtype("cuda") if torch.is_autocast_enabled("cuda") else weight_VH.dtype
+    settings = (
+        layer.allreduce_dgrad,
+        layer.gradient_accumulation_fusion,
+        getattr(layer.config, "unpadded_vocab_size", None),
+        getattr(layer.config, "logit_softcap", None),
+    )
     with torch.autocast("cuda", enabled=False):
-        return TargetLogprobs.apply(
-            hidden_RH.to(dtype),
-            weight_VH.to(dtype),
-            pack.targets_R,
-            layer.allreduce_dgrad,
-            layer.gradient_accumulation_fusion,
-            getattr(layer.config, "unpadded_vocab_size", None),
-            getattr(layer.config, "logit_softcap", None),
-        )
+        if query is None:
+            return TargetLogprobs.apply(hidden_RH.to(dtype), weight_VH.to(dtype), pack.targets_R, *settings)
+        return StatisticsOfHidden.apply(hidden_RH.to(dtype), weight_VH.to(dtype), query, OutputLayer(*settings))

@@ -8,7 +8,8 @@ to (or accumulated in) its rows; a split over positions would accumulate into th
 Legend: R positions, H hidden size, V padded vocabulary over all TP ranks, C entries of a piece.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 
 import torch
 from megatron.core import parallel_state
@@ -19,6 +20,56 @@ from nemo_aligner.layers import logprobs
 from nemo_aligner.layers.attend import softcapped
 from nemo_aligner.layers.dispatch import with_kernel
 from nemo_aligner.layers.weight_gradients import add_to_main_grad, dummy_gradient
+
+
+@dataclass(frozen=True)
+class OutputLayer:
+    """Multiplies hidden states by the output layer's weight, forward and backward, one piece at a time.
+
+    Attributes:
+        reduce_hidden: all-reduce the gradient of `hidden_RH` over the TP ranks; otherwise it stays partial.
+        fuse_weight: add the weight's gradient to `weight_VH.main_grad`, as megatron-core's linear layers do with
+            `gradient_accumulation_fusion`.
+        num_tokens: ids from here on are padding, with a probability of 0; None if there is none.
+        softcap: see `attend.softcapped`; None for no limit of the logits. The caller applies it.
+    """
+
+    reduce_hidden: bool
+    fuse_weight: bool
+    num_tokens: int | None = None
+    softcap: float | None = None
+
+    def pieces(self, hidden_RH: torch.Tensor, weight_VH: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Yield each piece's slice of this rank's vocabulary, and its logits [R, C]."""
+        for piece in piece_slices(len(hidden_RH), logprobs.num_tokens_here(len(weight_VH), self.num_tokens)):
+            yield piece, linear(hidden_RH, weight_VH[piece])
+
+    def gradients(
+        self,
+        hidden_RH: torch.Tensor,
+        weight_VH: torch.Tensor,
+        gradient_of: Callable[[slice, torch.Tensor], torch.Tensor],
+        needs_weight: bool,
+    ) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Return the gradients of the hidden states and the weight. `gradient_of` gives that of a piece's logits."""
+        grad_hidden_RH = torch.zeros_like(hidden_RH, dtype=torch.promote_types(hidden_RH.dtype, torch.float32))
+        grad_weight_VH = None
+        if needs_weight and not self.fuse_weight:
+            grad_weight_VH = torch.empty_like(weight_VH)
+            grad_weight_VH[logprobs.num_tokens_here(len(weight_VH), self.num_tokens) :] = 0
+        for piece, logits_RC in self.pieces(hidden_RH, weight_VH):
+            grad_RC = gradient_of(piece, logits_RC)
+            add_product_(grad_hidden_RH, grad_RC, weight_VH[piece])
+            if grad_weight_VH is not None:
+                grad_weight_VH[piece] = matmul(grad_RC.t(), hidden_RH)
+            elif needs_weight:
+                add_to_main_grad(weight_VH.main_grad[piece], grad_RC, hidden_RH)
+        grad_hidden_RH = grad_hidden_RH.to(hidden_RH.dtype)
+        if self.reduce_hidden:
+            torch.distributed.all_reduce(grad_hidden_RH, group=parallel_state.get_tensor_model_parallel_group())
+        if needs_weight and self.fuse_weight:
+            grad_weight_VH = dummy_gradient(weight_VH)
+        return grad_hidden_RH, grad_weight_VH
 
 
 class TargetLogprobs(torch.autograd.Function):
@@ -33,11 +84,7 @@ class TargetLogprobs(torch.autograd.Function):
         hidden_RH: equal on all TP ranks.
         weight_VH: [V/TP, H], this rank's rows of the output layer, in the dtype of `hidden_RH`.
         targets_R: int64 ids in [0, num_tokens).
-        reduce_hidden: all-reduce the gradient of `hidden_RH` over the TP ranks; otherwise it stays partial.
-        fuse_weight: add the weight's gradient to `weight_VH.main_grad`, as megatron-core's linear layers do with
-            `gradient_accumulation_fusion`.
-        num_tokens: ids from here on are padding, with a probability of 0; None if there is none.
-        softcap: see `attend.softcapped`; None for no limit of the logits.
+        reduce_hidden, fuse_weight, num_tokens, softcap: see `OutputLayer`.
     """
 
     @staticmethod
@@ -48,8 +95,8 @@ class TargetLogprobs(torch.autograd.Function):
         maxima_R, exp_sums_R, target_logits_R = torch.zeros(3, len(targets_R), dtype=dtype, device=hidden_RH.device)
         # Not -inf: where all logits are -inf, the difference of two maxima would be NaN.
         maxima_R.fill_(torch.finfo(dtype).min)
-        ctx.num_here = logprobs.num_tokens_here(weight_VH.size(0), num_tokens)
-        for piece, logits_RC in _pieces(hidden_RH, weight_VH[: ctx.num_here]):
+        ctx.layer = OutputLayer(reduce_hidden, fuse_weight, num_tokens, softcap)
+        for piece, logits_RC in ctx.layer.pieces(hidden_RH, weight_VH):
             add_piece_(maxima_R, exp_sums_R, target_logits_R, logits_RC, targets_R, piece.start, softcap)
 
         own_maxima_R, maxima_R = maxima_R, maxima_R.clone()
@@ -59,33 +106,19 @@ class TargetLogprobs(torch.autograd.Function):
         exp_sums_R, target_logits_R = sums.unbind()
 
         ctx.save_for_backward(hidden_RH, weight_VH, targets_R, maxima_R, exp_sums_R)
-        ctx.reduce_hidden, ctx.fuse_weight, ctx.softcap = reduce_hidden, fuse_weight, softcap
         return target_logits_R - maxima_R - exp_sums_R.log()
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx, grad_R):
         hidden_RH, weight_VH, targets_R, maxima_R, exp_sums_R = ctx.saved_tensors
-        needs_weight, fuses = ctx.needs_input_grad[1], ctx.fuse_weight
         grad_R = grad_R.contiguous()
-        grad_hidden_RH = torch.zeros_like(hidden_RH, dtype=maxima_R.dtype)
-        grad_weight_VH = None
-        if needs_weight and not fuses:
-            grad_weight_VH = torch.empty_like(weight_VH)
-            grad_weight_VH[ctx.num_here :] = 0
-        for piece, logits_RC in _pieces(hidden_RH, weight_VH[: ctx.num_here]):
-            grad_RC = piece_gradient(logits_RC, targets_R, piece.start, maxima_R, exp_sums_R, grad_R, ctx.softcap)
-            add_product_(grad_hidden_RH, grad_RC, weight_VH[piece])
-            if needs_weight and fuses:
-                add_to_main_grad(weight_VH.main_grad[piece], grad_RC, hidden_RH)
-            elif needs_weight:
-                grad_weight_VH[piece] = matmul(grad_RC.t(), hidden_RH)
-        grad_hidden_RH = grad_hidden_RH.to(hidden_RH.dtype)
-        if ctx.reduce_hidden:
-            torch.distributed.all_reduce(grad_hidden_RH, group=parallel_state.get_tensor_model_parallel_group())
-        if needs_weight and fuses:
-            grad_weight_VH = dummy_gradient(weight_VH)
-        return grad_hidden_RH, grad_weight_VH, None, None, None, None, None
+
+        def gradient_of(piece: slice, logits_RC: torch.Tensor) -> torch.Tensor:
+            return piece_gradient(logits_RC, targets_R, piece.start, maxima_R, exp_sums_R, grad_R, ctx.layer.softcap)
+
+        gradients = ctx.layer.gradients(hidden_RH, weight_VH, gradient_of, ctx.needs_input_grad[1])
+        return *gradients, None, None, None, None, None
 
 
 @with_kernel
@@ -137,11 +170,10 @@ def piece_gradient(
     return grad_RC if softcap is None else grad_RC * (1 - (logits_RC / softcap).square())
 
 
-def _pieces(hidden_RH: torch.Tensor, weight_VH: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor]]:
-    """For each piece, its slice of this rank's vocabulary and its logits [R, C]; R * C <= `MAX_CHUNK_ENTRIES`."""
-    size = max(1, logprobs.MAX_CHUNK_ENTRIES // max(1, len(hidden_RH)))
+def piece_slices(num_positions: int, num_ids: int) -> Iterator[slice]:
+    """Split `num_ids` ids into pieces whose logits have at most `MAX_CHUNK_ENTRIES` entries."""
+    size = max(1, logprobs.MAX_CHUNK_ENTRIES // max(1, num_positions))
     if size > 128:
         size -= size % 128  # aligned for tensor cores
-    for start in range(0, len(weight_VH), size):
-        piece = slice(start, min(start + size, len(weight_VH)))
-        yield piece, linear(hidden_RH, weight_VH[piece])
+    for start in range(0, num_ids, size):
+        yield slice(start, min(start + size, num_ids))

@@ -1,12 +1,15 @@
-"""Passes the responses of a file through the `ScoringQueue`, in their order and in constant memory."""
+"""Passes the responses of a file or a script through the `ScoringQueue`, in their order and in constant memory."""
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from itertools import islice
+from typing import Any, Protocol
 
 from nemo_aligner.data.rollout import Rollout
+from nemo_aligner.distributed.agreement import share_from_source
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.failures import mark_failed_scoring
 from nemo_aligner.offline.scored_file import Row
@@ -19,6 +22,19 @@ from nemo_aligner.sampling.scoring_queue import ScoringQueue
 
 # Responses in a call of a reward function: few at first, more as long as a call takes a small part of its time limit.
 _FEWEST, _MOST, _SMALL_PART = 8, 256, 0.05
+
+
+class Origin(Protocol):
+    """Where a response comes from, such as a `Row` of a file."""
+
+    @property
+    def number(self) -> int: ...
+
+    @property
+    def fields(self) -> Mapping[str, Any]: ...
+
+    @property
+    def conversation(self) -> str: ...
 
 
 class FileCheck:
@@ -61,12 +77,16 @@ class FileCheck:
 
 
 def scored(
-    rows: Iterable[tuple[Row, Rollout]], rewards: RunningRewards, place: Callable[[int], str]
+    rows: Iterable[tuple[Origin, Rollout]],
+    rewards: RunningRewards,
+    place: Callable[[int], str],
+    keeps_groups: bool = False,
 ) -> Iterator[list[Rollout]]:
     """Score the rollouts, and yield them in order, in batches. Each reward worker scores one batch at a time.
 
     Args:
         place: returns the file and line of a row's number, for messages.
+        keeps_groups: adjacent responses to one prompt are scored in one call, as they are for a majority vote.
 
     Raises:
         RewardError: if a reward function fails.
@@ -75,7 +95,7 @@ def scored(
     functions = rewards.functions.values()
     is_vote = any(each.signature.description.startswith(GRADERS["majority_vote"]) for each in functions)
     quick_s, size = _SMALL_PART * min(each.limits.call for each in functions), _FEWEST
-    batches = _batches(rows, lambda: size, is_vote)
+    batches = _batches(rows, lambda: size, is_vote or keeps_groups)
     in_flight: deque[tuple[float, int, list[Rollout], ScoringQueue]] = deque()
     while True:
         for first, rollouts in islice(batches, rewards.scorer.num_workers - len(in_flight)):
@@ -92,9 +112,13 @@ def scored(
         lost = {rollout for rollout, _ in queue.lost}
         for rollout in queue.rollouts():
             mark_failed_scoring(rollout, is_lost=rollout in lost)
-        if time.monotonic() - started < quick_s:
+        if share_from_source(partial(_is_within, started, quick_s)):  # the ranks of a replica need equal batches
             size = min(2 * size, _MOST)
         yield rollouts
+
+
+def _is_within(started: float, seconds: float) -> bool:
+    return time.monotonic() - started < seconds
 
 
 def _queue_of(rollouts: list[Rollout], scorer: Scorer, step: int | None) -> ScoringQueue:
@@ -113,18 +137,18 @@ def _queue_of(rollouts: list[Rollout], scorer: Scorer, step: int | None) -> Scor
 
 
 def _batches(
-    rows: Iterable[tuple[Row, Rollout]], size: Callable[[], int], is_vote: bool
-) -> Iterator[tuple[Row, list[Rollout]]]:
+    rows: Iterable[tuple[Origin, Rollout]], size: Callable[[], int], keeps_groups: bool
+) -> Iterator[tuple[Origin, list[Rollout]]]:
     """Yield the rollouts in batches of about `size()`, as pairs of a batch's first row and its rollouts.
 
-    A batch ends where the rows' training `step` changes. With `is_vote` (a majority vote reward), the responses to one
-    prompt stay in one batch.
+    A batch ends where the rows' training `step` changes. With `keeps_groups`, the responses to one prompt stay in one
+    batch.
     """
-    batch: list[tuple[Row, Rollout]] = []
+    batch: list[tuple[Origin, Rollout]] = []
     for row, rollout in rows:
         if batch:
             last = batch[-1][0]
-            is_full = len(batch) >= size() and not (is_vote and _group_of(row) == _group_of(last))
+            is_full = len(batch) >= size() and not (keeps_groups and _group_of(row) == _group_of(last))
             if is_full or row.fields.get("step") != last.fields.get("step"):
                 yield batch[0][0], [each for _, each in batch]
                 batch = []
@@ -133,5 +157,5 @@ def _batches(
         yield batch[0][0], [each for _, each in batch]
 
 
-def _group_of(row: Row) -> tuple:
+def _group_of(row: Origin) -> tuple:
     return row.fields.get("step"), row.conversation

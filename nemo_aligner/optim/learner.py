@@ -59,6 +59,7 @@ class Learner:
     Attributes:
         kind: has the gradients, and does what differs between optimizers.
         optimizer: the one that the model has built for its callers, if any.
+        schedule: the scheduler of `optim.sched`, if the steps of that optimizer advance one.
         dither_seed: with a seed, master weights round to bf16 stochastically.
         is_exclusive: nothing but the library's trainer reads the gradients or changes the weights. That spares it the
             gathering of sharded gradients and the search for edited weights, and lets it overlap the all-gather.
@@ -74,6 +75,7 @@ class Learner:
         self.num_skipped_steps = 0
         self.kind = PlainOptimizer(model)
         self.optimizer: torch.optim.Optimizer | None = None
+        self.schedule: torch.optim.lr_scheduler.LRScheduler | None = None
         self.placement = StatePlacement(self.kind.state_tensors)
         self.masters = MasterWeights()
         self.loaded = LoadedWeights()
@@ -139,6 +141,7 @@ class Learner:
         self.kind = PlainOptimizer(self._model)
         self.placement = StatePlacement(self.kind.state_tensors)
         self.optimizer = None
+        self.schedule = None
         self._grow = None
         self._choose_fusion()
 

@@ -137,7 +137,7 @@ def complete_state_dict(learner: Learner, optimizer: torch.optim.Optimizer, sche
         state["added_parameters"] = learner.added.state_dict()
         if not learner.kind.has_masters:
             masters = learner.masters.values
-            state["master_weights"] = {i: masters[x] for i, x in enumerate(_parameters_of(optimizer)) if x in masters}
+            state["master_weights"] = {i: masters[x] for i, x in enumerate(parameters_of(optimizer)) if x in masters}
         if scheduler is not None:
             state["schedule"] = scheduler.state_dict()
         return state
@@ -164,7 +164,7 @@ def complete_state_dict(learner: Learner, optimizer: torch.optim.Optimizer, sche
     optimizer.load_state_dict = load_state_dict
 
 
-def _parameters_of(optimizer: torch.optim.Optimizer) -> list[Parameter]:
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[Parameter]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
@@ -172,7 +172,7 @@ def _load_with_masters(
     learner: Learner, optimizer: torch.optim.Optimizer, load: Callable[[Mapping], None], state: Mapping[str, Any]
 ) -> None:
     """Load the state while the optimizer holds master weights, since torch would cast it to the parameters' bf16."""
-    parameters = _parameters_of(optimizer)
+    parameters = parameters_of(optimizer)
     saved = {parameters[position]: values for position, values in state.get("master_weights", {}).items()}
     for parameter in parameters:
         learner.masters.values.pop(parameter, None)
@@ -193,7 +193,7 @@ def _in_torch_format(optimizer: torch.optim.Optimizer, state: Mapping[str, Any])
     if "model_parallel_place" in state:
         return state
     inner = state.get("optimizer", state)
-    parameters = _parameters_of(optimizer)
+    parameters = parameters_of(optimizer)
     trained = [position for position, parameter in enumerate(parameters) if parameter.requires_grad]
     converted = dict(inner)
     if [len(group["params"]) for group in inner["param_groups"]] == [len(trained)]:

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
+from nemo_aligner.data.nlp.given_prompts import records_of, responses_of
 from nemo_aligner.errors import ConfigError
 
 CHATS = [
@@ -80,7 +80,7 @@ def test_what_holds_no_prompts(prompts, error, message):
 
 
 def test_responses():
-    assert texts_of(pd.Series(["a", "b"], index=[7, 9]), 2) == ["a", "b"]
+    assert responses_of(pd.Series(["a", "b"], index=[7, 9]), 2) == ["a", "b"]
     for responses, message in (
         ("a", r"responses must be a list, even for a single one: \[response\]"),
         (["a"], "1 responses for 2 prompts; give one per prompt"),
@@ -88,6 +88,4 @@ def test_responses():
         (pd.Series([5, 9]), "response 1 of 2 is 5, not a text"),
     ):
         with pytest.raises(TypeError, match=message):
-            texts_of(responses, 2)
-    with pytest.raises(ValueError, match="there is no response to learn from"):
-        texts_of([], 0)
+            responses_of(responses, 2)

@@ -476,7 +476,7 @@ def test_lightnings_loops_name_ours(tiny_nemo, loop):
         (lambda policy: policy.manual_backward(None), "get_loss_and_metrics"),
         (lambda policy: policy.clip_gradients(None, 1.0), r"train_utils\.clip_gradients"),
         (lambda policy: type(policy).from_pretrained("a/b"), "load_policy"),
-        (lambda policy: policy.to_onnx("model.onnx"), "megatron-rs convert"),
+        (lambda policy: policy.to_onnx("model.onnx"), "save_pretrained"),
     ],
 )
 def test_what_cannot_work_names_what_does(call, advice):

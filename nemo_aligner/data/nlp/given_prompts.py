@@ -3,11 +3,12 @@
 from collections.abc import Iterable
 from dataclasses import replace
 
-from nemo_aligner.data.files.in_memory import listed
+from nemo_aligner.data.files.in_memory import listed, rows_of
 from nemo_aligner.data.nlp.columns import names_in
 from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, with_text
+from nemo_aligner.data.rollout import Rollout
 from nemo_aligner.errors import ConfigError
 
 
@@ -38,22 +39,19 @@ def records_of(prompts: Iterable, tokenizer, form: RecordForm = AS_IT_IS) -> lis
     return records
 
 
-def texts_of(responses: Iterable, num_prompts: int) -> list[str]:
-    """The responses, one to each prompt.
+def responses_of(responses: Iterable, num_prompts: int) -> list[str | Rollout]:
+    """Return the responses, one text or rollout for each prompt.
 
     Raises:
-        ValueError: if there are none.
-        TypeError: if their number is another, or one is no text.
+        TypeError: if their number is another, or one is of another type.
     """
-    texts = listed(responses, "responses")
-    if len(texts) != num_prompts:
-        raise TypeError(f"{len(texts)} responses for {num_prompts} prompts; give one per prompt")
-    if not texts:
-        raise ValueError("there is no response to learn from")
-    for number, text in enumerate(texts, 1):
-        if not isinstance(text, str):
-            raise TypeError(f"response {number} of {num_prompts} is {text!r:.40}, not a text")
-    return texts
+    items = list(rows_of(responses, "responses"))
+    if len(items) != num_prompts:
+        raise TypeError(f"{len(items)} responses for {num_prompts} prompts; give one per prompt")
+    for number, item in enumerate(items, 1):
+        if not isinstance(item, str | Rollout):
+            raise TypeError(f"response {number} of {num_prompts} is {item!r:.40}, not a text")
+    return sorted(items, key=str) if isinstance(responses, set | frozenset) else items
 
 
 def _record(prompt, tokenizer, form: RecordForm) -> dict:

@@ -1,9 +1,9 @@
-"""Checks the form of the tensors that a script passes to `infer` and `get_loss_and_metrics`.
+"""Checks the form of the tensors that a script passes to `infer`, `get_loss_and_metrics` and `token_logprobs`.
 
 Shapes: B sequences, P the padded prompt length, S the padded sequence length.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -62,6 +62,25 @@ def checked_rows(batch: Mapping, tokenizer: Any, vocab_size: int) -> tuple[torch
     for row in _rows_with(is_trained & _is_left_padded(batch, tokens, is_trained, tokenizer)[:, None]):
         raise ValueError(f"row {row} of the batch's response_tokens is padded on the left; {_PAD_ON_THE_RIGHT}")
     return tokens, mask
+
+
+def checked_ids(ids: torch.Tensor | Sequence[int], mask: torch.Tensor, vocab_size: int) -> torch.Tensor:
+    """Return the `ids` of `token_logprobs` as int64 [B, S - 1, K] on the CPU, with 0 where `mask` is 0.
+
+    Raises:
+        ValueError: if they have another shape or dtype, or the model has no such id.
+    """
+    tensor = torch.as_tensor(ids).cpu()
+    has_shape = tensor.dim() == 1 or tensor.shape[:-1] == mask.shape
+    if not has_shape or tensor.is_floating_point() or tensor.dtype == torch.bool:
+        raise ValueError(
+            f"ids must be int64 [{mask.size(0)}, {mask.size(1)}, K], with K ids for each entry of the mask, or [K] "
+            f"for all entries, not {tensor.dtype} {list(tensor.shape)}"
+        )
+    tensor = torch.where(mask[..., None] != 0, tensor.long(), 0)
+    for unknown in tensor[(tensor < 0) | (tensor >= vocab_size)][:1].tolist():
+        raise ValueError(f"ids has {unknown}, but the model's ids are 0 to {vocab_size - 1}; use the same tokenizer")
+    return tensor
 
 
 def _is_left_padded(batch: Mapping, tokens: torch.Tensor, is_trained: torch.Tensor, tokenizer: Any) -> torch.Tensor:

@@ -1,22 +1,24 @@
-"""The policy's `respond`, `sample` and `learn`, which take texts and keywords in place of tokens and a config."""
+"""The policy's `respond`, `sample` and `learn`, which take texts and rollouts in place of tensors."""
 
 import inspect
 import operator
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from nemo.collections.common.tokenizers.tokenizer_spec import TokenizerSpec
 
 from nemo_aligner.common.log import warn_once
+from nemo_aligner.common.tensors import batch_pad_to_fixed_len
 from nemo_aligner.common.weight_scale import USUAL_RMS, coarse, weight_rms
 from nemo_aligner.data.chat.messages import assistant_message
 from nemo_aligner.data.chat.reasoning import THINK
-from nemo_aligner.data.nlp.given_prompts import records_of, texts_of
+from nemo_aligner.data.nlp.given_prompts import records_of, responses_of
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
-from nemo_aligner.data.rollout import Prompt, Rollout, RolloutBatch
-from nemo_aligner.distributed.collectives import over_ranks
+from nemo_aligner.data.rollout import OpenText, Prompt, Rollout, RolloutBatch
+from nemo_aligner.data.rollout_groups import Rollouts, flattened
+from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks
 from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.settings import LengthSettings, SamplingSettings
 from nemo_aligner.generation.targets import Targets
@@ -25,7 +27,8 @@ from nemo_aligner.models.nlp.gpt.inference_mode import Modes
 from nemo_aligner.models.nlp.gpt.module_tree import all_modules
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.optim.step import optimizer_step
-from nemo_aligner.rewards.texts import text_columns, with_reasoning
+
+_COLUMNS_OF_RUNS = ("prompt_tokens", "is_fit", "is_padding")
 
 
 def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordForm = AS_IT_IS) -> list[Prompt]:
@@ -39,28 +42,74 @@ def tokenized_prompts(prompts: Iterable, tokenizer: TokenizerSpec, form: RecordF
     ]
 
 
-def response_texts(rollouts: Sequence[Rollout], tokenizer: TokenizerSpec, end_strings: Sequence[str]) -> list[str]:
-    """Return the text of each response, with any reasoning in a `<think>` block."""
-    completions = list(map(Detokenizer(tokenizer, end_strings).parse, rollouts))
-    return [str(with_reasoning(text)) for text in text_columns(completions)["responses"]]
+def with_texts(groups: Iterator[list[Rollout]], detokenizer: Detokenizer) -> Iterator[list[Rollout]]:
+    """Yield the groups of rollouts, each with its text."""
+    for group in groups:
+        for rollout in group:
+            detokenizer.attach(rollout)
+        yield group
 
 
-def training_batch(
-    prompts: Iterable, responses: Iterable[str], tokenizer: TokenizerSpec, form: RecordForm
-) -> RolloutBatch:
-    """Tokenize the prompts and responses that were passed to the policy's `learn`, and return them as a batch.
+def as_batch(policy: Policy, rollouts: Rollouts) -> dict[str, Any]:
+    """Return rollouts, or groups of them, as a right-padded batch on the CPU, with a row for each in their order.
+
+    Returns:
+        `response_tokens` int64 [B, S]; `mask` float32 [B, S - 1], which is 1 for each sampled token, also of a
+        truncated response; `prompt_lengths`, `response_lengths` and `prompt_index` int64 [B]; `is_end` bool [B];
+        `records`, the B dataset rows; and once all are scored, `rewards` float32 [B].
+
+    Raises:
+        TypeError: if an item is no rollout.
+        ValueError: for a used-up iterator, or rollouts of a model with another tokenizer.
+    """
+    rows = flattened(rollouts)
+    if rows and not _has_same_tokens(rows[0].prompt, policy.tokenizer):
+        raise ValueError(
+            "these rollouts were sampled with another tokenizer, so their token ids mean other text to this model; "
+            "to train on them, give learn their prompts and texts"
+        )
+    columns = RolloutBatch(rows, policy.tokenizer.eos_id, width=1)
+    batch = {name: column for name, column in columns.items() if name not in _COLUMNS_OF_RUNS}
+    batch["mask"] = batch_pad_to_fixed_len([rollout.mask for rollout in rows], columns.width - 1, 0.0)
+    return batch
+
+
+def _has_same_tokens(prompt: Prompt, tokenizer: TokenizerSpec) -> bool:
+    return "text" not in prompt.record or list(prompt_ids(prompt.record["text"], tokenizer)) == prompt.tokens.tolist()
+
+
+def batch_of(policy: Policy, given: Mapping | Rollouts) -> Mapping:
+    """Return a batch as it is, and rollouts as a batch."""
+    return given if isinstance(given, Mapping) else as_batch(policy, given)
+
+
+def training_batch(policy: Policy, prompts: Iterable, responses: Iterable[str | Rollout] | None) -> dict[str, Any]:
+    """Return the arguments of the policy's `learn` as a batch. Collective over the replicas.
 
     The chat template renders the answer to a chat. Unusable prompts or responses raise ConfigError, TypeError or
     ValueError.
     """
-    tokenized = tokenized_prompts(prompts, tokenizer, form)
-    texts = texts_of(responses, len(tokenized))
-    targets = Targets(tokenizer)
-    rollouts = [
-        Rollout(prompt, targets.of_answer(prompt, assistant_message(_with_one_tag(text))).response, is_end=True)
-        for prompt, text in zip(tokenized, texts, strict=True)
-    ]
-    return RolloutBatch(rollouts, tokenizer.eos_id)
+    if responses is None:
+        batch = as_batch(policy, prompts)
+    else:
+        tokenized = tokenized_prompts(prompts, policy.tokenizer, policy.direct_settings.form)
+        pairs = zip(tokenized, responses_of(responses, len(tokenized)), strict=True)
+        batch = as_batch(policy, [_target(prompt, response, policy.tokenizer) for prompt, response in pairs])
+    if not any(of_all_replicas(len(batch["mask"]))):
+        raise ValueError("there is no response to learn from")
+    return batch
+
+
+def _target(prompt: Prompt, response: str | Rollout, tokenizer: TokenizerSpec) -> Rollout:
+    """Return the rollout that teaches this response. One that was sampled without an EOS token gets none."""
+    text = response.text if isinstance(response, Rollout) else response
+    sampled = response.rollout if isinstance(response, OpenText) else response
+    if isinstance(sampled, Rollout) and text == sampled.text and torch.equal(prompt.tokens, sampled.prompt.tokens):
+        return sampled
+    is_finished = not isinstance(text, OpenText)
+    if isinstance(text, OpenText):
+        text += text.rollout.parsed.stop_string
+    return Targets(tokenizer).of_answer(prompt, assistant_message(_with_one_tag(text)), is_finished)
 
 
 def _with_one_tag(text: str) -> str:
@@ -97,7 +146,7 @@ def call_settings(
     return {"params": all_params, "key": key, **lengths}
 
 
-def learn(policy: Policy, batch: RolloutBatch, lr: float | None, relative_lr: float | None, max_norm: float) -> float:
+def learn(policy: Policy, batch: Mapping, lr: float | None, relative_lr: float | None, max_norm: float) -> float:
     """Take one step of the policy's optimizer on a batch, in training mode, and return the loss before it."""
     if relative_lr is not None:
         if lr is not None:

@@ -5,6 +5,8 @@ from collections.abc import Iterator, Sequence
 
 import torch
 from megatron.core import ModelParallelConfig
+from megatron.core.transformer.attention import Attention
+from megatron.core.transformer.transformer_block import TransformerBlock
 from nemo.collections.nlp.parts.utils_funcs import torch_dtype_from_precision
 from omegaconf import DictConfig, open_dict
 
@@ -71,6 +73,16 @@ def evaluating(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
         yield
     finally:
         modes.restore()
+
+
+@contextlib.contextmanager
+def without_dropout(modules: Sequence[torch.nn.Module]) -> Iterator[None]:
+    """Be in eval mode within the context, but keep activation checkpointing, which Megatron ties to training mode."""
+    with evaluating(modules):
+        for module in modules:
+            if isinstance(module, TransformerBlock | Attention):
+                module.training = True
+        yield
 
 
 class InferenceMode:

@@ -22,7 +22,7 @@ _ADVICE = {
         "from_pretrained",
         "load_from_checkpoint",
     ),
-    "cannot export a Megatron model; call save_to, and then `megatron-rs convert` for a Hugging Face folder": (
+    "cannot export a Megatron model; call save_pretrained for a Hugging Face folder, or save_to for an archive": (
         "export",
         "push_to_hf_hub",
         "to_onnx",

@@ -3,7 +3,8 @@
 Each way records the adapters' settings in the actor's config, so that an archive describes the weights that it holds.
 """
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ from nemo_aligner.compat.nemo.adapters import add_lora_
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.adapters import LINEARS
 from nemo_aligner.models.nlp.gpt.actor_config import fill_defaults, values_at
-from nemo_aligner.models.nlp.gpt.lora import load_adapters_
+from nemo_aligner.models.nlp.gpt.lora import adapters_of, load_adapters_
 from nemo_aligner.models.nlp.gpt.lora_base import check_same_base, record_base, sample_of_policy
 from nemo_aligner.models.nlp.gpt.lora_settings import (
     PEFT_KEY,
@@ -148,6 +149,25 @@ def restore_adapters_(model: Policy, path: str, peft_cfgs: Any) -> None:
         check_same_adapters(stored, cfg, where)
         add_adapters_(model, peft)
     _load(model, path, _OF_LOAD_ADAPTERS)
+
+
+@contextlib.contextmanager
+def without_adapters(model: Policy) -> Iterator[None]:
+    """Switch the LoRA adapters off within the block. Raises ConfigError if the model has none."""
+    if not model.use_peft:
+        raise ConfigError(
+            "adapters=False needs a policy with LoRA adapters (model.peft.peft_scheme=lora); without them, load the "
+            "model a second time as the reference policy"
+        )
+    switches = [adapter.parent.adapter_cfg[adapter.name] for adapter in adapters_of(model)]
+    enabled = [switch for switch in switches if switch["enabled"]]
+    try:
+        for switch in enabled:
+            switch["enabled"] = False
+        yield
+    finally:
+        for switch in enabled:
+            switch["enabled"] = True
 
 
 def check_has_adapters(model: Policy, changes_or_saves: bool) -> None:

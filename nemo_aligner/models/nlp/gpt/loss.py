@@ -15,11 +15,13 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.common.device import current_device
+from nemo_aligner.common.overrides import is_overridden
 from nemo_aligner.common.tensors import to_device_async
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.layers.packing import Pack
 from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
+from nemo_aligner.models.nlp.gpt.coupling import calls_of, couples_sequences
 from nemo_aligner.models.nlp.gpt.token_columns import TokenColumns
 from nemo_aligner.optim.gradients import set_sync_funcs
 
@@ -31,6 +33,7 @@ Totals = dict[str, tuple[torch.Tensor, float]]
 StepResult = tuple[torch.Tensor, Callable[[torch.Tensor], tuple[torch.Tensor, dict]]]
 # The key under which a padded micro-batch collects the metrics of `token_losses`, past any override's own report.
 _TOTALS = "_token_totals"
+_COUPLED = "_coupled"  # among the totals, so that all ranks learn of it
 
 
 class Policy(passes.PipelineModel, Protocol):
@@ -42,7 +45,7 @@ class Policy(passes.PipelineModel, Protocol):
     def token_losses(self, logprobs: torch.Tensor, columns: Mapping[str, torch.Tensor]) -> TokenLosses: ...
 
 
-def run_batch(policy: Policy, packed: passes.PackedPasses, batch: Mapping, forward_only: bool) -> dict[str, float]:
+def run_batch(policy: Policy, batch: Mapping, forward_only: bool) -> dict[str, float]:
     """Run the pipeline schedule over a batch, and return the means of "loss", "nll" and the policy's own metrics.
 
     Collective over the job; all ranks get the result. It lacks "nll" if that is the loss.
@@ -52,15 +55,20 @@ def run_batch(policy: Policy, packed: passes.PackedPasses, batch: Mapping, forwa
     if forward_only:
         set_sync_funcs(policy, forward_only=True)
     with contextlib.nullcontext() if forward_only else policy.learner.backward_pass():
-        metrics = _batch_metrics(policy, packed, share, forward_only)
+        metrics = _batch_metrics(policy, share, forward_only)
+    if metrics.pop(_COUPLED, 0) > 0:
+        raise ValueError(
+            f"{type(policy).__name__}.token_losses makes one sequence's loss depend on another's log-probabilities, "
+            "but micro-batches split a batch, and so may split such a pair or group; compute this loss from "
+            "token_logprobs(batch, grad=True), and call its backward()"
+        )
     if not (share.is_weighted or policy.has_own_loss):
         del metrics["nll"]
     return metrics
 
 
-def _batch_metrics(
-    policy: Policy, packed: passes.PackedPasses, share: BatchShare, forward_only: bool
-) -> dict[str, float]:
+def _batch_metrics(policy: Policy, share: BatchShare, forward_only: bool) -> dict[str, float]:
+    packed = policy.packed_passes
     if packed.is_enabled():
         step_for = functools.partial(_packed_step, policy, share)
         results = packed.run(share.rows(), share.width, share.max_packs, step_for, forward_only)
@@ -84,6 +92,17 @@ def masked_loss(
     totals: Totals = {"nll": (-logprobs.detach().sum(), len(logprobs))}
     if len(logprobs) == 0:  # many reductions, such as a maximum, are undefined without a token
         return logprobs.sum(), totals
+    reports = [totals]
+    losses = []
+    for part in calls_of(columns.rows) if is_overridden(policy.token_losses) else [slice(None)]:
+        part_losses, part_totals = _call_token_losses(policy, logprobs[part], columns.part(part))
+        losses.append(part_losses)
+        reports.append(part_totals)
+    return (torch.cat(losses) * weights).sum(), _summed(reports)
+
+
+def _call_token_losses(policy: Policy, logprobs: torch.Tensor, columns: TokenColumns) -> tuple[torch.Tensor, Totals]:
+    """Return the float32 losses [T] of one call of the policy's `token_losses`, and the totals of its metrics."""
     result = policy.token_losses(logprobs, columns)
     losses, metrics = result if isinstance(result, tuple) else (result, {})
     method = f"{type(policy).__name__}.token_losses"
@@ -92,6 +111,9 @@ def masked_loss(
         raise ValueError(
             f"{method} must return one loss per token, [{len(logprobs)}], not {found!s:.60}; the library takes the mean"
         )
+    totals: Totals = {}
+    if is_overridden(policy.token_losses):
+        totals[_COUPLED] = couples_sequences(losses, logprobs, columns.rows).double(), 1
     for name, metric in metrics.items():
         values = torch.as_tensor(metric).detach()
         if name in ("loss", "nll"):
@@ -102,7 +124,7 @@ def masked_loss(
                 f"mean, not as {list(values.shape)}"
             )
         totals[name] = values.expand(len(logprobs)).sum(dtype=torch.float64), len(logprobs)
-    return (losses.float() * weights).sum(), totals
+    return losses.float(), totals
 
 
 def padded_step(policy: Policy, data_iterator: Iterator[dict], model: Callable) -> StepResult:

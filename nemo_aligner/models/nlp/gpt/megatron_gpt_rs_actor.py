@@ -29,8 +29,10 @@ from nemo_aligner.common.overrides import is_overridden, overridable
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.data.masks import dense_attention_inputs
 from nemo_aligner.data.rollout import Prompt, Rollout, RolloutBatch
+from nemo_aligner.data.rollout_groups import Rollouts
 from nemo_aligner.distributed.seeds import GeneratorStates, keeping_generators
 from nemo_aligner.environments.pool import having_tools
+from nemo_aligner.generation.completions import Detokenizer
 from nemo_aligner.generation.need import Need
 from nemo_aligner.generation.reserved_memory import reserve
 from nemo_aligner.generation.settings import GenerationSettings
@@ -42,6 +44,7 @@ from nemo_aligner.models.nlp.gpt import (
     direct_use,
     inference_limits,
     logprobs,
+    loop_checkpoints,
     lora_setup,
     loss,
     module_tree,
@@ -96,6 +99,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.weight_rms: float | None = None
         self.base_checksums: list[int] | None = None  # of the weights to which LoRA adapters were added
         self.whole_archives: set[str] = set()  # that `save_to` has written; adapters may not replace them
+        self.loop_id: str | None = None  # tells the script's own checkpoints from those of another loop
         self.is_saving_archive = False
         self.is_building_optimizer = False
         self.rs_trainer_state: dict[str, int] | None = None  # these three are stored by `on_save_checkpoint`
@@ -171,7 +175,8 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         """Return the loss of each trained token of a micro-batch; override this to train with a loss of your own.
 
         It runs on the last pipeline stage, packed or padded, and never without a token. A sequence's tokens are
-        consecutive, and all in one call. It may use parameters that a subclass has added, but no collectives.
+        consecutive, and all in one call. Which sequences share a call varies, so one's losses must not depend on
+        another's; see `token_logprobs` for that. It may use parameters that a subclass has added, but no collectives.
 
         Args:
             logprobs: float32 [T] on the device, in nats at temperature 1, with gradients.
@@ -185,14 +190,14 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         return -logprobs
 
     @overridable
-    def get_loss_and_metrics(self, batch: Mapping, forward_only: bool) -> tuple[float, dict]:
+    def get_loss_and_metrics(self, batch: Mapping | Rollouts, forward_only: bool) -> tuple[float, dict]:
         """Run forward, and backward unless `forward_only`, over this replica's share of a global batch. Collective.
 
         Args:
             batch: right-padded `response_tokens` int64 [B, S], and `mask` [B, S - 1], which is 1 where the next token
                 is trained on. B is any number, also 0, and may differ between replicas. Optional `weights`, float [B]
                 of either sign, scale each sequence's terms of the loss, but not the denominator. Other entries are
-                columns for `token_losses`.
+                columns for `token_losses`. Rollouts stand for their `as_batch`.
 
         Returns:
             The mean loss per trained token of the global batch, and a dict with the same as "loss" and with the metrics
@@ -200,12 +205,14 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
             of the trained tokens. The gradients are added to `grad`, and reduced over the ranks.
 
         Raises:
-            ValueError: for a malformed batch, or weights with a loss per micro-batch.
+            ValueError: for a malformed batch, weights with a loss per micro-batch, or a `token_losses` that couples
+                sequences.
             ConfigError: if the config's adapters have not been added, or a gradient would be lost in another way.
             torch.OutOfMemoryError: without a retry, which would discard the gradients that the caller has accumulated.
         """
+        batch = direct_use.batch_of(self, batch)
         with operation(self, changes_or_saves=not forward_only), self.randomness.agreed_within_replica():
-            metrics = loss.run_batch(self, self.packed_passes, batch, forward_only)
+            metrics = loss.run_batch(self, batch, forward_only)
         return metrics["loss"], metrics
 
     @overridable
@@ -229,20 +236,14 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         mask, position_ids = dense_attention_inputs(tokens, self.tokenizer.eos_id, **self.resets)
         return mask, torch.ones_like(tokens, dtype=torch.float32), position_ids
 
-    def token_logprobs(self, batch: Mapping) -> torch.Tensor:
-        """Return the trained tokens' log-probabilities under the current weights, such as for an importance ratio.
-
-        `batch` and the errors are those of `get_loss_and_metrics`. Collective. The result is float32 [B, S - 1] on the
-        mask's device, in nats at temperature 1, without dropout or gradients, and 0 where the mask is 0.
-        """
-        with operation(self):
-            return logprobs.token_logprobs(self, self.packed_passes, batch)
+    token_logprobs = logprobs.token_logprobs
+    as_batch = direct_use.as_batch
 
     def mean_nll(self, batch: Mapping) -> float:
-        return logprobs.mean_nll(self, self.packed_passes, batch)
+        return logprobs.mean_nll(self, batch)
 
     def response_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
-        return logprobs.response_logprobs(self, self.packed_passes, rollouts)
+        return logprobs.response_logprobs(self, rollouts)
 
     def reference_logprobs(self, rollouts: Sequence[Rollout]) -> list[float]:
         if (reference := self.reference_weights) is None:
@@ -325,9 +326,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     def respond(self, prompts: Iterable, n: int = 1, **settings: Any) -> list[list[str]]:
         """Return the texts of `n` responses to each prompt. Arguments and errors are those of `sample`."""
-        groups = self.sample(prompts, n, **settings)
-        end_strings = settings.get("end_strings", self.sampling_params["end_strings"])
-        return [direct_use.response_texts(group, self.tokenizer, end_strings) for group in groups]
+        return [[rollout.text for rollout in group] for group in self.sample(prompts, n, **settings)]
 
     def sample(
         self,
@@ -361,30 +360,33 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         tokenized = direct_use.tokenized_prompts(prompts, self.tokenizer, self.direct_settings.form)
         changes = direct_use.call_settings(self, sampling, max_length, seed)
         with_tools = functools.partial(having_tools, environment, tools, max_turns=max_turns, timeout_s=tools_timeout_s)
-        return self.sampler.groups(tokenized, n, changes, with_tools)
+        detokenizer = Detokenizer(self.tokenizer, changes["params"]["end_strings"])
+        return direct_use.with_texts(self.sampler.groups(tokenized, n, changes, with_tools), detokenizer)
 
     def learn(
         self,
         prompts: Iterable,
-        responses: Iterable[str],
+        responses: Iterable[str | Rollout] | None = None,
         lr: float | None = None,
         max_norm: float = 1.0,
         *,
         relative_lr: float | None = None,
     ) -> float:
-        """Take one optimizer step on a response to each prompt, and return the loss before it. Collective.
+        """Take one optimizer step on rollouts or on texts, and return the loss before it. Collective.
 
         Args:
-            responses: texts, with any reasoning in a `<think>` block; each replica passes its own.
+            prompts: rollouts of `sample`, which are trained as they were sampled; or the prompts of `responses`. Each
+                replica passes its own.
+            responses: a text for each prompt, with any reasoning in a `<think>` block.
             lr: the learning rate; None keeps the last one, at first `optim.lr`.
             max_norm: the gradient is clipped to this norm.
             relative_lr: in place of `lr`, the rate as a multiple of the weights' RMS; `megatron-rs train` uses 1e-4.
 
         Raises:
-            ValueError: if there is no response, or both rates are given.
+            ValueError: if no replica has a response, or both rates are given.
             ConfigError: if the chat template refuses the batch.
         """
-        batch = direct_use.training_batch(prompts, responses, self.tokenizer, self.direct_settings.form)
+        batch = direct_use.training_batch(self, prompts, responses)
         return direct_use.learn(self, batch, lr=lr, relative_lr=relative_lr, max_norm=max_norm)
 
     # LoRA: the methods of NeMo's adapter mixin
@@ -408,7 +410,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     def get_peft_state_dict(self) -> dict:
         return self.state_dict() if self.use_peft else {}
 
-    # Further inherited methods, each of which is defined beside its subject
+    # Further methods, each of which is defined beside its subject
 
     __setattr__ = module_tree.set_attribute
     _apply = module_tree.apply_to_tensors
@@ -420,6 +422,9 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     load_state_dict = state_dicts.load_state_dict
     restore_from = classmethod(restore.restore_from)  # type: ignore[var-annotated]
     save_to = saving.save_to
+    save_pretrained = saving.save_pretrained
+    save_checkpoint = loop_checkpoints.save_checkpoint
+    load_checkpoint = loop_checkpoints.load_checkpoint
     sharded_state_dict = saving.sharded_state_dict
     on_restore = saving.on_restore
     on_save_checkpoint = saving.on_save_checkpoint

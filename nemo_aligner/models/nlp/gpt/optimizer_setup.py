@@ -73,10 +73,10 @@ def get_optimizer(policy: Policy) -> torch.optim.Optimizer:
         else:
             _hand_out_torch_optimizer(policy)
     optimizer = learner.optimizer
-    scheduler = _scheduler_of_config(policy.cfg, optimizer)
-    if scheduler is not None:
-        script_optimizer.follow_schedule(optimizer, scheduler)
-    script_optimizer.complete_state_dict(learner, optimizer, scheduler)
+    learner.schedule = _scheduler_of_config(policy.cfg, optimizer)
+    if learner.schedule is not None:
+        script_optimizer.follow_schedule(optimizer, learner.schedule)
+    script_optimizer.complete_state_dict(learner, optimizer, learner.schedule)
     policy.fixed_settings["optim"] = value_at(policy.cfg, "optim")
     return optimizer
 

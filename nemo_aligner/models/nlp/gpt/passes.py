@@ -21,6 +21,7 @@ from nemo_aligner.layers.logprobs import from_parallel_logits_to_logprobs, witho
 from nemo_aligner.layers.packed_forward import packed_forward, unsupported_by_packing
 from nemo_aligner.layers.packing import Pack, pack_batch
 from nemo_aligner.layers.spec import fuses_all_layers
+from nemo_aligner.layers.token_statistics import Query
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.settings import TrainingSettings
 from nemo_aligner.optim.step import GRADIENT_RESET
@@ -36,11 +37,14 @@ class PipelineModel(Policy, Protocol):
     resets: dict[str, bool]
     trains_with_sequence_parallel: bool
 
+    @property
+    def packed_passes(self) -> "PackedPasses": ...
+
     def get_actor_forward_output_and_loss_func(self) -> Callable: ...
 
 
 def run_schedule(
-    policy: PipelineModel, step: Callable, microbatches: list, width: int, size: int, forward_only: bool, **options: Any
+    policy: PipelineModel, step: Callable, microbatches: list, width: int, size: int, forward_only: bool
 ) -> list:
     """Run the micro-batches through Megatron's pipeline schedule, with a backward pass unless `forward_only`.
 
@@ -62,7 +66,6 @@ def run_schedule(
             forward_only=forward_only,
             seq_length=width,
             micro_batch_size=size,
-            **options,
         )
 
 
@@ -88,13 +91,15 @@ def forward_padded(policy: PipelineModel, chunk: Callable, inputs: dict[str, Any
     return _for_next_stage(policy, output)
 
 
-def forward_packed(policy: PipelineModel, chunk: torch.nn.Module, pack: Pack) -> torch.Tensor:
+def forward_packed(
+    policy: PipelineModel, chunk: torch.nn.Module, pack: Pack, query: Query | None = None
+) -> torch.Tensor:
     """Run a model chunk's forward pass on a pack, and return its output.
 
-    The output is the log-probabilities of the pack's loss tokens, float32 [R], on the last pipeline stage, and hidden
-    states on the others.
+    On the last pipeline stage, the output is the log-probabilities of the pack's loss tokens, float32 [R], or with a
+    `query` their table of statistics. On the others, it is hidden states.
     """
-    return _for_next_stage(policy, packed_forward(chunk, pack))
+    return _for_next_stage(policy, packed_forward(chunk, pack, query))
 
 
 def _for_next_stage(policy: PipelineModel, output: torch.Tensor) -> torch.Tensor:
@@ -165,7 +170,6 @@ class PackedPasses:
         num_microbatches: int,
         step_for: Callable[[int], Callable],
         forward_only: bool,
-        **options: Any,
     ) -> list[tuple[Pack, Any]]:
         """Pack the sequences `rows`, run the packs through the pipeline, and return each pack with its loss metrics.
 
@@ -183,7 +187,7 @@ class PackedPasses:
         def attempt(rows: Rows = rows) -> list[tuple[Pack, Any]]:
             self._packs = packs = self.pack(rows, width, num_microbatches)
             step = self._watched(step_for(len(packs)), forward_only)
-            results = run_schedule(self._policy, step, packs, packs[0].tokens_1T.size(1), 1, forward_only, **options)
+            results = run_schedule(self._policy, step, packs, packs[0].tokens_1T.size(1), 1, forward_only)
             return list(zip(packs, results, strict=False))
 
         # Gradients that a caller has accumulated in earlier calls cannot be told from those of a failed attempt.

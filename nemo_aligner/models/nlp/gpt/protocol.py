@@ -1,5 +1,6 @@
 """`Policy`: what the modules beside `MegatronGPTRSModel` may use of it, as they cannot import the class itself."""
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -25,6 +26,7 @@ class PolicySampler(Sampling, Protocol):
     """The part of `Sampler` that other modules use."""
 
     changes: Mapping[str, Any]
+    num_responses: Counter[tuple[int, ...]]
 
     def request(self) -> SamplingRequest: ...
 
@@ -44,6 +46,7 @@ class Policy(SteppedModel, GeneratingModel, Protocol):
     restored_from: str | None
     base_checksums: list[int] | None
     whole_archives: set[str]
+    loop_id: str | None
     is_saving_archive: bool
     is_building_optimizer: bool
     rs_trainer_state: dict[str, int] | None
@@ -91,3 +94,5 @@ class Policy(SteppedModel, GeneratingModel, Protocol):
     def named_buffers(self, prefix: str = "", recurse: bool = True) -> Iterator[tuple[str, torch.Tensor]]: ...
 
     def state_dict(self) -> dict[str, Any]: ...
+
+    def sharded_state_dict(self, prefix: str = "") -> Any: ...

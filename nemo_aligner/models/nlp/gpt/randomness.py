@@ -1,8 +1,8 @@
 """Where a policy's random numbers come from: those of sampling, of dropout, and of new adapters."""
 
 import contextlib
-import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import numpy as np
 import torch
@@ -10,7 +10,13 @@ from megatron.core import parallel_state
 from torch.distributed import ProcessGroup
 
 from nemo_aligner.common.device import current_device
-from nemo_aligner.distributed.seeds import GeneratorStates, keeping_generators, seed_process
+from nemo_aligner.distributed.seeds import (
+    GeneratorStates,
+    keeping_generators,
+    restore_generators,
+    seed_process,
+    stored_generators,
+)
 
 _SEED_LIMIT = 2**62
 _CALLS = 2**32 + 1  # sets the keys of numbered calls apart from those that a script or the trainer gives
@@ -37,7 +43,32 @@ class Randomness:
         self._is_sampling_seeded = False
         self._is_step_seeded = False
         self._private_generator: np.random.Generator | None = None
-        self._calls = itertools.count()
+        self._num_calls = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the positions of all random streams, including the global generators."""
+        private = self._private_generator
+        return {
+            "generators": stored_generators(),
+            "seed": self._seed,
+            "sampling_key": self.sampling_key,
+            "is_sampling_seeded": self._is_sampling_seeded,
+            "is_step_seeded": self._is_step_seeded,
+            "private_generator": None if private is None else private.bit_generator.state,
+            "num_calls": self._num_calls,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._seed = state["seed"]
+        self.sampling_key = state["sampling_key"]
+        self._is_sampling_seeded = state["is_sampling_seeded"]
+        self._is_step_seeded = state["is_step_seeded"]
+        self._num_calls = state["num_calls"]
+        self._private_generator = None
+        if state["private_generator"] is not None:
+            self._private_generator = np.random.default_rng()
+            self._private_generator.bit_generator.state = state["private_generator"]
+        restore_generators(state["generators"])
 
     def follow_model_seed(self) -> None:
         """Make all random numbers a function of the model's seed, and of the order of calls."""
@@ -47,7 +78,7 @@ class Randomness:
     def seed_sampling(self, *key: int) -> None:
         self.sampling_key = self.key_of(*key)
         self._is_sampling_seeded = True
-        self._calls = itertools.count()
+        self._num_calls = 0
 
     def seed_step(self, step: int) -> None:
         seed_process(self._seed, step)
@@ -64,7 +95,8 @@ class Randomness:
         """Return a key that no earlier call and no other replica has. Collective over the replica."""
         replica = parallel_state.get_data_parallel_rank()
         if self._is_sampling_seeded:
-            return (*self.sampling_key, _CALLS, next(self._calls), replica)
+            self._num_calls += 1
+            return (*self.sampling_key, _CALLS, self._num_calls - 1, replica)
         return self.key_of(self._draw(parallel_state.get_model_parallel_group()), replica)
 
     @contextlib.contextmanager

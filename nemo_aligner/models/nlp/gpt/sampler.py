@@ -37,6 +37,7 @@ class Sampler:
 
     Attributes:
         changes: what applies on top of the config at the moment; see `changing`.
+        num_responses: for a key of the random streams, how many responses `infer` has numbered.
     """
 
     def __init__(self, policy: Policy, settings: GenerationSettings):
@@ -46,7 +47,7 @@ class Sampler:
         self._mode = InferenceMode(policy)
         self._modes_before_hook: Modes | None = None
         self._calls = SampleCalls()
-        self._num_responses: Counter[tuple[int, ...]] = Counter()
+        self.num_responses: Counter[tuple[int, ...]] = Counter()
 
     # Requests
 
@@ -75,7 +76,7 @@ class Sampler:
 
     def restart_streams(self) -> None:
         """Number the responses of `infer` from 0 again."""
-        self._num_responses.clear()
+        self.num_responses.clear()
 
     # Inference mode
 
@@ -158,9 +159,9 @@ class Sampler:
             return self.generator.respond(prompts, response_ids, request, check)
 
     def _next_ids(self, key: tuple[int, ...], count: int) -> list[tuple[int, ...]]:
-        first = self._num_responses[key]
+        first = self.num_responses[key]
         seeded = self._policy.randomness.sampling_key  # the only key that returns after another one
-        self._num_responses = Counter({seeded: self._num_responses[seeded], key: first + count})
+        self.num_responses = Counter({seeded: self.num_responses[seeded], key: first + count})
         return [(parallel_state.get_data_parallel_rank(), first + row) for row in range(count)]
 
     def begin(
@@ -204,7 +205,7 @@ class Sampler:
         changes: Changes,
         having_tools: Callable[[], AbstractContextManager[Environments | None]],
     ) -> Generator[list[Rollout]]:
-        del self._num_responses[changes["key"]]
+        del self.num_responses[changes["key"]]
         with having_tools() as environments, self._entered(), contextlib.ExitStack() as stack:
             stack.callback(self.release)  # an abandoned iterator leaves sequences in the engine
             with self.sampling(changes, environments):

@@ -14,7 +14,7 @@ from nemo_aligner.checkpoint.atomic_archive import writing_atomically
 from nemo_aligner.checkpoint.finite import check_finite
 from nemo_aligner.common.stored_files import FORMAT_KEY, SETTINGS_FORMAT
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.models.nlp.gpt.lora import sharded_adapters
+from nemo_aligner.models.nlp.gpt.lora import adapters_of, sharded_adapters
 from nemo_aligner.models.nlp.gpt.operations import operation
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.nlp.gpt.state_dicts import added_weights, load_added_weights_, share_added_weights_
@@ -41,16 +41,54 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
     policy.sampler.leave()  # inference has changed the config
     with operation(policy, changes_or_saves=True):
         check_finite(policy.named_parameters())
-        policy.is_saving_archive = True
-        try:
-            with writing_atomically(path, policy) as staged:
-                ModelPT.save_to(policy, str(staged))
-                if torch.distributed.get_rank() == 0:
-                    append_added_weights(staged, added_weights(policy))
-        finally:
-            policy.is_saving_archive = False
+        _write_archive(policy, path)
     if not policy.use_peft:
         policy.whole_archives.add(str(path.resolve()))
+
+
+def _write_archive(policy: Policy, path: Path) -> None:
+    policy.is_saving_archive = True
+    try:
+        with writing_atomically(path, policy) as staged:
+            ModelPT.save_to(policy, str(staged))
+            if torch.distributed.get_rank() == 0:
+                append_added_weights(staged, added_weights(policy))
+    finally:
+        policy.is_saving_archive = False
+
+
+def save_base_to(policy: Policy, path: Path) -> None:
+    """Write an archive of the model to which the policy's LoRA adapters were added. Collective."""
+    policy.sampler.leave()
+    peft = policy.cfg.peft
+    parents = {adapter.parent for adapter in adapters_of(policy)}
+    adapters = {parent: parent._modules.pop("adapter_layer") for parent in parents}
+    policy.use_peft = False
+    policy.cfg.peft = {"peft_scheme": "none"}
+    try:
+        _write_archive(policy, path)
+    finally:
+        policy.use_peft = True
+        policy.cfg.peft = peft
+        for parent, layer in adapters.items():
+            parent._modules["adapter_layer"] = layer
+
+
+def save_pretrained(policy: Policy, folder: str | Path, merge_adapters: bool = True) -> None:
+    """Write the model as a Hugging Face folder, in the precision of its weights. Collective, as are its errors.
+
+    Args:
+        folder: a new or empty folder, or an earlier result of this method, which is replaced.
+        merge_adapters: False writes only the LoRA adapters, in PEFT's format.
+
+    Raises:
+        ConfigError: if the folder has other files, no Hugging Face model can represent this one, or there are no
+            adapters to write.
+        NotFinite, OSError: as in `save_to`.
+    """
+    from nemo_aligner.run.export_policy import export_policy  # the exporter reads archives, and so builds on this
+
+    export_policy(policy, Path(folder), merge_adapters)
 
 
 def sharded_state_dict(policy: Policy, prefix: str = "") -> ShardedStateDict | None:

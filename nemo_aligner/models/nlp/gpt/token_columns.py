@@ -26,14 +26,19 @@ class TokenColumns(Mapping[str, torch.Tensor]):
     """
 
     def __init__(self, batch: Mapping, rows: torch.Tensor, positions: torch.Tensor):
-        self._batch, self._rows, self._positions = batch, rows, positions
+        self._batch = batch
+        self.rows = rows
+        self._positions = positions
+
+    def part(self, tokens: slice) -> "TokenColumns":
+        return TokenColumns(self._batch, self.rows[tokens], self._positions[tokens])
 
     def __getitem__(self, name: str) -> torch.Tensor:
         if (column := self._per_token(name)) is None:
             raise self._error(name)
         if column.is_cpu:
-            return to_device_async(column[self._rows, self._positions], current_device())
-        return column[to_device_async(self._rows, column.device), to_device_async(self._positions, column.device)]
+            return to_device_async(column[self.rows, self._positions], current_device())
+        return column[to_device_async(self.rows, column.device), to_device_async(self._positions, column.device)]
 
     def __contains__(self, name: object) -> bool:
         return isinstance(name, str) and self._per_token(name) is not None

@@ -1,0 +1,150 @@
+"""Losses through autograd, loaded rewards and a loop's checkpoints, in each layout of two ranks."""
+
+import itertools
+
+import pytest
+import torch
+
+from nemo_aligner import load_policy, load_reward
+from nemo_aligner.testing import save_tiny_model
+from nemo_aligner.testing.tiny_models import convert_on_cpu
+from tests.support import plain_losses as plain
+from tests.support.combinations.cases import LAYOUTS
+from tests.support.habits import ADAM, changed_since, flat, gradients_of, update, weights_of
+from tests.support.launch import run_ranks
+from tests.support.plain_losses import LORA, SMALL_PACKS, uneven_batch
+from tests.support.tiers import exhaustive
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(torch.cuda.is_available(), reason="its processes run on the CPU"),
+]
+
+DISTRIBUTED = "model.optim.name=mcore_distributed_optim"
+PADDED = "model.rs.training.packing=False"
+
+
+@pytest.fixture(scope="module")
+def roots(tmp_path_factory):
+    """Return a folder with a model and a teacher, for a dense family with tied embeddings and for an MoE family."""
+    roots = {}
+    for family in ("llama", "qwen3_moe"):
+        roots[family] = tmp_path_factory.mktemp(family)
+        for seed, name in enumerate(("model", "teacher")):
+            options = {"initializer_range": 0.08, "tie_word_embeddings": family == "llama"}
+            folder = save_tiny_model(roots[family] / name, family, seed, **options)
+            convert_on_cpu(folder, folder / "model.nemo")
+    return roots
+
+
+def load(folder, layout, *overrides):
+    settings = [f"++model.optim.{key}={ADAM[key]}" for key in ("lr", "eps", "weight_decay")]
+    settings += [f"trainer.devices={1 if layout == 'one' else 2}", "model.rs.length_params.max_length=3"]
+    return load_policy(folder / "model.nemo", *settings, *LAYOUTS[layout], *overrides)
+
+
+def errors_of_each_loss(rank, root, scratch, layout, overrides):
+    num_replicas = 2 if layout in ("dp", "ep") else 1
+    teacher = load(root / "teacher", layout, *overrides)
+    packs = [] if PADDED in overrides else [SMALL_PACKS]
+    errors = {}
+    for name in plain.NAMES:
+        lora = LORA if name == "dpo" and layout not in ("sp", "ep") else []  # these two have no LoRA
+        policy = load(root / "model", layout, *packs, *overrides, *lora)
+        policy.get_optimizer()
+        errors[name] = plain.errors_of(name, policy, teacher, root, scratch, rank % num_replicas, num_replicas)
+    return errors
+
+
+CASES = [("dp", [DISTRIBUTED]), ("tp", []), ("sp", [PADDED]), ("pp", []), ("vpp", [DISTRIBUTED]), ("ep", [])]
+MORE_CASES = [
+    ("dp", [PADDED]),
+    ("tp", [PADDED]),
+    ("sp", []),
+    ("pp", [PADDED]),
+    ("vpp", [PADDED]),
+    ("ep", [DISTRIBUTED]),
+]
+
+
+@pytest.mark.parametrize(("layout", "overrides"), [*CASES, *exhaustive(MORE_CASES)])
+def test_the_guides_losses_equal_transformers(roots, tmp_path, layout, overrides):
+    root = roots["qwen3_moe" if layout == "ep" else "llama"]
+    for errors in run_ranks(errors_of_each_loss, 2, root, tmp_path, layout, overrides):
+        assert max(itertools.chain(*errors.values())) < 1e-4, errors
+
+
+def with_an_empty_replica(rank, root):
+    policy = load(root / "model", "dp", DISTRIBUTED)
+    policy.get_optimizer()
+    policy.token_logprobs(uneven_batch(), grad=True, entropy=True).entropy.sum().backward()
+    expected = flat(gradients_of(policy)) / 2
+    policy.zero_grad()
+    policy.token_logprobs([] if rank else uneven_batch(), grad=True, entropy=True).entropy.sum().backward()
+    torch.testing.assert_close(flat(gradients_of(policy)), expected)
+    results = [policy.token_logprobs(uneven_batch(), grad=True) for _ in range(2)]
+    with pytest.raises(RuntimeError, match="use each result on all ranks"):
+        results[rank].sum().backward()
+    policy.learn([] if rank else policy.sample(["a"]))
+
+
+def test_a_replica_may_have_no_rows(roots):
+    run_ranks(with_an_empty_replica, 2, roots["llama"])
+
+
+def rewards_and_a_random_loss(rank, root):
+    policy = load(root / "model", "tp")
+    with load_reward(lambda responses: torch.rand(len(responses)).tolist(), reward_sees="answer") as grade:
+        batch = policy.as_batch(grade(policy.sample(["a", "b", "c", "d", "e"], n=8)))
+    torch.manual_seed(rank)
+    (policy.token_logprobs(batch, grad=True) * (torch.rand(batch["mask"].shape) < 0.5)).sum().backward()
+    return batch["rewards"].tolist(), policy.model.decoder.final_layernorm.weight.grad.tolist()
+
+
+def test_the_ranks_of_a_replica_agree_on_rewards_and_on_a_random_loss(roots):
+    first, second = run_ranks(rewards_and_a_random_loss, 2, roots["llama"])
+    assert first == second
+
+
+def train_and_save(rank, root, scratch, layout, overrides):
+    """Take two steps, save, and export after a third step. Check that loading repeats that step and its samples."""
+    policy = load(root / "model", layout, *overrides)
+    optimizer = policy.get_optimizer()
+    torch.manual_seed(rank)
+    for step in range(2):
+        update(policy, optimizer, step)
+    policy.save_checkpoint(scratch / "loop", 2)
+    responses = policy.respond(["a"], n=2)
+    update(policy, optimizer, 2)
+    weights = weights_of(policy)
+    policy.save_pretrained(scratch / "expected")
+    policy.load_checkpoint(scratch / "loop")
+    assert policy.respond(["a"], n=2) == responses
+    update(policy, optimizer, 2)
+    assert changed_since(weights, policy) == set()
+
+
+def resume(rank, root, scratch, layout, overrides):
+    policy = load(root / "model", layout, *overrides)
+    assert policy.load_checkpoint(scratch / "loop") == 2
+    policy.save_pretrained(scratch / "before")
+    update(policy, policy.get_optimizer(), 2)
+    policy.save_pretrained(scratch / "actual")
+
+
+MOVES = [("tp", "pp", []), ("dp", "tp", [DISTRIBUTED]), ("vpp", "dp", [*LORA, DISTRIBUTED]), ("ep", "one", [])]
+MORE_MOVES = [
+    ("one", "ep", [DISTRIBUTED]),
+    ("pp", "tp", LORA),
+    ("tp", "dp", [DISTRIBUTED]),
+    ("ep", "pp", [DISTRIBUTED]),
+]
+
+
+@pytest.mark.parametrize(("first", "second", "overrides"), [*MOVES, *exhaustive(MORE_MOVES)])
+def test_a_loop_resumes_in_another_layout(roots, tmp_path, first, second, overrides):
+    root = roots["qwen3_moe" if "ep" in (first, second) else "llama"]
+    for function, layout in ((train_and_save, first), (resume, second)):
+        run_ranks(function, 1 if layout == "one" else 2, root, tmp_path, layout, overrides)
+    before, actual, expected = (flat(plain.load(tmp_path / x).state_dict()) for x in ("before", "actual", "expected"))
+    assert (actual - expected).norm() < 1e-3 * (before - expected).norm()
