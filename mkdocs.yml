@@ -21,6 +21,7 @@ nav:
           - guides/first_run.md
           - guides/your_task.md
           - guides/python.md
+          - guides/own_loss.md
           - guides/own_loop.md
       - Data:
           - guides/prompts.md
@@ -82,5 +83,6 @@ nav:
           - reference/settings.md
           - reference/python_api.md
           - reference/model_class.md
+          - reference/nemo_interface.md
           - reference/compatibility.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }

@@ -60,7 +60,7 @@ def test_the_commands_of_a_page_run(page, smollm2, tmp_path, request):
     programs = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     variables = {"PATH": programs, "PYTHONWARNINGS": "ignore"}
     variables |= {"OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_MODELS": str(tmp_path / "blobs"), "OLLAMA_NO_CLOUD": "1"}
-    if is_tiny and page.stem in ("model_class", "own_loop"):
+    if is_tiny and page.stem in ("model_class", "nemo_interface", "own_loop", "own_loss"):
         variables["PYTEST_PLUGINS"] = SECOND_DEVICE
     stop_servers = "trap 'kill $(jobs -p) 2> /dev/null || true' EXIT\n"
     if is_tiny:
