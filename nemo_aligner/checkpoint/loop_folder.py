@@ -28,10 +28,10 @@ def find_checkpoint(folder: Path) -> Path | None:
     """Return the checkpoint in `folder`, if it has one. This changes nothing, as another process may be saving.
 
     Raises:
-        ConfigError: if the path is a file, a checkpoint itself, or the folder of a whole run, or has several.
+        ConfigError: if the path is a file, a checkpoint itself, a model or a whole run, or has several.
     """
-    if folder.is_file() or is_run(folder):
-        raise ConfigError(f"{folder} is no folder of save_checkpoint; load_policy loads an archive or a run's model")
+    if folder.is_file() or is_run(folder) or any(folder.glob("*.safetensors")):
+        raise ConfigError(f"{folder} is no folder of save_checkpoint; load_policy loads a model, an archive or a run")
     if (folder / _RECORD).exists():
         raise ConfigError(f"{folder} is one step of a loop; give the folder that holds it, {folder.parent}")
     found = complete_in(folder / PARTIAL) or [path for path in folder.glob("step_*") if (path / TENSORS).is_dir()]

@@ -48,7 +48,7 @@ def _has_scheduler(optimizer: Optimizer) -> bool:
 
 
 def save_optimizer(learner: Learner, name: str, optimizer: Optimizer, states: ParameterStates) -> dict[str, Any]:
-    """Add the optimizer's state of the model's parameters to `states`, and return all else that it has.
+    """Add the optimizer's state of the model's parameters to `states`, and return all else, with other parameters.
 
     Raises:
         ConfigError: if its state cannot be stored.
@@ -62,7 +62,7 @@ def save_optimizer(learner: Learner, name: str, optimizer: Optimizer, states: Pa
         for parameter in filter(optimizer.state.get, states.names):
             states.add(name, parameter, optimizer.state[parameter])
     groups = [{key: value for key, value in group.items() if key not in _MEMBERS} for group in optimizer.param_groups]
-    outside = [optimizer.state.get(parameter, {}) for parameter in _outside_parameters(learner, optimizer)]
+    outside = [(x.detach(), optimizer.state.get(x, {})) for x in _outside_parameters(learner, optimizer)]
     return storable({"class": type(optimizer).__name__, "groups": groups, "outside": outside}, f"the state of {name}")
 
 
@@ -115,7 +115,8 @@ def prepare_to_load(
             return
         for group, settings in zip(optimizer.param_groups, saved["groups"], strict=True):
             group.update(settings)
-        for parameter, state in zip(_outside_parameters(learner, optimizer), saved["outside"], strict=True):
+        for parameter, (values, state) in zip(_outside_parameters(learner, optimizer), saved["outside"], strict=True):
+            parameter.detach().copy_(values)
             optimizer.state[parameter] = _placed(state, parameter, optimizer)
 
     return finish

@@ -9,6 +9,7 @@ from torch.nn import Parameter
 
 from nemo_aligner.common.log import note_once
 from nemo_aligner.compat.torch.live_optimizers import live_optimizers
+from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim import reduction
 from nemo_aligner.optim.plain import TrainedModel
@@ -50,6 +51,20 @@ class AddedParameters:
             raise ConfigError(
                 f"only some ranks have the parameter {partial[0]}; create it on every rank, even if only one pipeline "
                 "stage uses it"
+            )
+
+    def check_none_is_missing(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raise ConfigError if the optimizer has other parameters, whose gradients differ between the replicas."""
+        added = set(self.by_name().values())
+        held = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        outside = [x for x in held if x not in added and not hasattr(x, "tensor_model_parallel")]
+        if not outside or not reduction.has_replicas():
+            return
+        sizes = [None if parameter.grad is None else parameter.grad.abs().sum().item() for parameter in outside]
+        if len(set(map(repr, of_all_replicas(sizes)))) > 1:
+            raise ConfigError(
+                "the optimizer has a parameter outside the model, whose gradient differs between the replicas; make it "
+                "an attribute of the policy, as in policy.log_z = log_z, so that the library averages it"
             )
 
     def _trained(self) -> list[Parameter]:

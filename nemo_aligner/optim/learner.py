@@ -417,6 +417,7 @@ class Learner:
         self.prepare_for_update()
         if not self._admits_gradients():
             return
+        self.added.check_none_is_missing(optimizer)
         self._follow_loading()
         self._is_stepping = True
         try:
@@ -464,6 +465,7 @@ class Learner:
         self.reduce()
         if not self._admits_gradients():
             return False
+        self.added.check_none_is_missing(optimizer)
         self._follow_loading()
         self._lend_masters(optimizer)
         return True

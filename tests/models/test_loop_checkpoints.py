@@ -92,6 +92,18 @@ def test_a_subclass_with_a_frozen_layer_resumes_exactly(tmp_path, optimizer_clas
     assert_resumes_exactly(tmp_path, build)
 
 
+def test_an_optimizers_parameter_outside_the_model_is_saved(tmp_path):
+    policy = tiny()
+    offset = torch.nn.Parameter(torch.ones(1))
+    optimizer = torch.optim.Adam([*policy.parameters(), offset])
+    policy.save_checkpoint(tmp_path, 1, optimizer=optimizer)
+    offset.data.zero_()
+    policy.load_checkpoint(tmp_path, optimizer=optimizer)
+    assert offset.item() == 1
+    with pytest.raises(TypeError, match="its own save_checkpoint"):
+        policy.save_checkpoint(tmp_path, 2, optimizer=optimizer, reference=tiny())
+
+
 def test_learn_resumes_without_an_optimizer_in_the_script(tmp_path):
     policy = tiny()
     policy.learn(["a"], ["b"], relative_lr=1.0)
@@ -207,6 +219,8 @@ def test_an_export_replaces_no_file_of_the_users(tmp_path):
     with pytest.raises(ConfigError, match="has none"):
         policy.save_pretrained(tmp_path / "out", merge_adapters=False)
     policy.save_pretrained(tmp_path / "out")
+    with pytest.raises(ConfigError, match="load_policy loads a model"):
+        policy.load_checkpoint(tmp_path / "out")
     (tmp_path / "out/config.json").write_text("{}")
     with pytest.raises(ConfigError, match="has changed since"):
         policy.save_pretrained(tmp_path / "out")

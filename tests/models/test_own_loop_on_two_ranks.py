@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from nemo_aligner import load_policy, load_reward
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.testing import save_tiny_model
 from nemo_aligner.testing.tiny_models import convert_on_cpu
 from tests.support import plain_losses as plain
@@ -85,7 +86,29 @@ def with_an_empty_replica(rank, root):
     results = [policy.token_logprobs(uneven_batch(), grad=True) for _ in range(2)]
     with pytest.raises(RuntimeError, match="use each result on all ranks"):
         results[rank].sum().backward()
-    policy.learn([] if rank else policy.sample(["a"]))
+    policy.learn(policy.sample([] if rank else ["a"]))
+
+
+def with_a_learned_offset(rank, root):
+    policy = load(root / "model", "dp")
+    log_z = torch.nn.Parameter(torch.zeros(()))
+    optimizer = torch.optim.SGD([*policy.parameters(), log_z], lr=1e-3)
+
+    def step():
+        optimizer.zero_grad()
+        (log_z + policy.token_logprobs(uneven_batch(rank), grad=True).sum(1)).square().mean().backward()
+        optimizer.step()
+
+    with pytest.raises(ConfigError, match="an attribute of the policy"):
+        step()
+    policy.log_z = log_z
+    step()
+    return log_z.item()
+
+
+def test_a_learned_parameter_stays_equal_on_the_replicas(roots):
+    first, second = run_ranks(with_a_learned_offset, 2, roots["llama"])
+    assert first == second > 0
 
 
 def test_a_replica_may_have_no_rows(roots):

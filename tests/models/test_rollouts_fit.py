@@ -2,6 +2,7 @@
 
 import math
 import pickle
+import re
 
 import pandas as pd
 import pytest
@@ -89,6 +90,11 @@ def test_a_grader_scores_groups_and_lists(policy):
         assert grade([]) == []
         with pytest.raises(ConfigError, match=r"rollout 0.*answer"):
             grade(sampled(policy))
+        rows = [{"question": "Count.", "verdict": "x"}]
+        with pytest.raises(ConfigError, match="load_policy") as caught:
+            grade(sampled(policy, rows))
+        override = re.search(r'"(\+\+model.data.columns=.*?)"', str(caught.value))[1]
+        assert grade(sampled(tiny(override), rows))[0][0].reward == 0
     with pytest.raises(RewardError, match="closed"):
         grade(groups)
 

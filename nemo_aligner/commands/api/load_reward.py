@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -82,7 +83,12 @@ def load_reward(
         except ConfigError as error:
             error.args = (for_python(str(error)),)
             raise
-        return LoadedReward(running, resources.pop_all(), unscored, for_python)
+        return LoadedReward(running, resources.pop_all(), unscored, _for_a_loop)
+
+
+def _for_a_loop(message: str) -> str:
+    """Return a command's message for a script, whose columns are mapped when the policy reads its prompts."""
+    return re.sub(r"columns='(\{[^']*\})'", r'load_policy(..., "++model.data.columns=\1")', for_python(message))
 
 
 def _settings(values: Mapping[str, Any], inputs: Inputs) -> Rewards:

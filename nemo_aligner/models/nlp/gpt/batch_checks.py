@@ -79,7 +79,10 @@ def checked_ids(ids: torch.Tensor | Sequence[int], mask: torch.Tensor, vocab_siz
         )
     tensor = torch.where(mask[..., None] != 0, tensor.long(), 0)
     for unknown in tensor[(tensor < 0) | (tensor >= vocab_size)][:1].tolist():
-        raise ValueError(f"ids has {unknown}, but the model's ids are 0 to {vocab_size - 1}; use the same tokenizer")
+        raise ValueError(
+            f"ids has {unknown}, but the model's ids are 0 to {vocab_size - 1}; a teacher needs the same tokenizer. If "
+            "it only has a larger embedding table, clamp such ids and mask their terms"
+        )
     return tensor
 
 

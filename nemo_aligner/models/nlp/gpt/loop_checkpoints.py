@@ -123,10 +123,15 @@ def _sorted_objects(policy: Policy, objects: Mapping[str, Any]) -> tuple[dict[st
             continue
         if isinstance(value, Optimizer):
             optimizers[name] = value
+        elif hasattr(value, "learner"):
+            raise TypeError(f"{name} is another policy; call its own save_checkpoint, with another folder")
         elif hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
             others[name] = value
         else:
-            raise TypeError(f"{name} is a {type(value).__name__}, which has no state_dict and load_state_dict")
+            raise TypeError(
+                f"{name} is a {type(value).__name__}; give an object with state_dict and load_state_dict that holds "
+                "it. An optimizer's parameters are saved with that optimizer"
+            )
     return optimizers, others
 
 

@@ -389,6 +389,17 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         batch = direct_use.training_batch(self, prompts, responses)
         return direct_use.learn(self, batch, lr=lr, relative_lr=relative_lr, max_norm=max_norm)
 
+    def save_pretrained(self, folder: str | Path, merge_adapters: bool = True) -> None:
+        """Write a Hugging Face folder in the weights' precision, or with False only the LoRA adapters. Collective.
+
+        Raises:
+            ConfigError: if the folder has files that this method has not written, or the model cannot be exported.
+            NotFinite, OSError: as in `save_to`.
+        """
+        from nemo_aligner.run.export_policy import export_policy  # the exporter builds on this package
+
+        export_policy(self, Path(folder), merge_adapters)
+
     # LoRA: the methods of NeMo's adapter mixin
 
     def add_adapter(self, peft_cfgs: Any) -> None:
@@ -422,7 +433,6 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
     load_state_dict = state_dicts.load_state_dict
     restore_from = classmethod(restore.restore_from)  # type: ignore[var-annotated]
     save_to = saving.save_to
-    save_pretrained = saving.save_pretrained
     save_checkpoint = loop_checkpoints.save_checkpoint
     load_checkpoint = loop_checkpoints.load_checkpoint
     sharded_state_dict = saving.sharded_state_dict

@@ -209,7 +209,7 @@ class Sampler:
         with having_tools() as environments, self._entered(), contextlib.ExitStack() as stack:
             stack.callback(self.release)  # an abandoned iterator leaves sequences in the engine
             with self.sampling(changes, environments):
-                groups = self._policy.roll_out([[prompt] for prompt in prompts], n)
+                groups = self._policy.roll_out([[prompt] for prompt in prompts], n) if prompts else iter(())
             while True:
                 with own_autograd_modes(has_gradients=False), evaluating(self._mode.modules), self.changing(changes):
                     group = next(groups, None)

@@ -74,23 +74,6 @@ def save_base_to(policy: Policy, path: Path) -> None:
             parent._modules["adapter_layer"] = layer
 
 
-def save_pretrained(policy: Policy, folder: str | Path, merge_adapters: bool = True) -> None:
-    """Write the model as a Hugging Face folder, in the precision of its weights. Collective, as are its errors.
-
-    Args:
-        folder: a new or empty folder, or an earlier result of this method, which is replaced.
-        merge_adapters: False writes only the LoRA adapters, in PEFT's format.
-
-    Raises:
-        ConfigError: if the folder has other files, no Hugging Face model can represent this one, or there are no
-            adapters to write.
-        NotFinite, OSError: as in `save_to`.
-    """
-    from nemo_aligner.run.export_policy import export_policy  # the exporter reads archives, and so builds on this
-
-    export_policy(policy, Path(folder), merge_adapters)
-
-
 def sharded_state_dict(policy: Policy, prefix: str = "") -> ShardedStateDict | None:
     """Return the sharded weights, or only the LoRA adapters. In `save_to`, None selects NeMo's adapter format."""
     if not policy.use_peft:

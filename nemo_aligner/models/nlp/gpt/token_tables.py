@@ -20,7 +20,7 @@ from nemo_aligner.layers.packing import Pack
 from nemo_aligner.layers.token_statistics import Query, StatisticsOfLogits
 from nemo_aligner.models.nlp.gpt import passes
 from nemo_aligner.models.nlp.gpt.batch_share import BatchShare
-from nemo_aligner.models.nlp.gpt.inference_mode import without_dropout
+from nemo_aligner.models.nlp.gpt.inference_mode import evaluating, without_dropout
 from nemo_aligner.models.nlp.gpt.module_tree import all_modules
 from nemo_aligner.optim.gradients import set_sync_funcs
 
@@ -86,7 +86,8 @@ def _run(
 
     is_packed = policy.packed_passes.is_enabled()
     forward: Callable = _forward_packed if is_packed else _forward_padded
-    with without_dropout(all_modules(policy)):
+    mode = evaluating if forward_only else without_dropout
+    with mode(all_modules(policy)):
         if is_packed:
             results = policy.packed_passes.run(share.rows(), share.width, share.max_packs, step_for, forward_only)
             return [report for _, report in results]
