@@ -73,27 +73,27 @@ class Episode:
     is_well_formed: bool = True
 
 
-class OpenText(str):
-    """The text of a response that has no EOS token, because it was truncated or ended at a stop string.
+class SampledText(str):
+    """The text of a response that does not show all that was sampled: a truncation, a stop string, or earlier turns.
 
-    It refers to its rollout, also after `strip`, so that training on it does not teach the model to end there.
+    It refers to its rollout, also after `strip`, so that it can be trained as it was sampled.
     """
 
     rollout: "Rollout"
 
     @classmethod
-    def of(cls, text: str, rollout: "Rollout") -> "OpenText":
-        open_text = cls(text)
-        open_text.rollout = rollout
-        return open_text
+    def of(cls, text: str, rollout: "Rollout") -> "SampledText":
+        sampled = cls(text)
+        sampled.rollout = rollout
+        return sampled
 
-    def strip(self, chars: str | None = None, /) -> "OpenText":
+    def strip(self, chars: str | None = None, /) -> "SampledText":
         return self.of(super().strip(chars), self.rollout)
 
-    def lstrip(self, chars: str | None = None, /) -> "OpenText":
+    def lstrip(self, chars: str | None = None, /) -> "SampledText":
         return self.of(super().lstrip(chars), self.rollout)
 
-    def rstrip(self, chars: str | None = None, /) -> "OpenText":
+    def rstrip(self, chars: str | None = None, /) -> "SampledText":
         return self.of(super().rstrip(chars), self.rollout)
 
 
@@ -159,7 +159,12 @@ class Rollout:
         """Return the response's last turn with any reasoning in a `<think>` block, and without a stop string."""
         answer = self.parsed.answer
         text = answer.prefill + answer.inline
-        return text if self.is_end and not self.parsed.stop_string else OpenText.of(text, self)
+        return text if self.has_eos and self.episode is None else SampledText.of(text, self)
+
+    @property
+    def has_eos(self) -> bool:
+        """Return whether the response was neither truncated nor ended by a stop string."""
+        return self.is_end and not self.parsed.stop_string
 
     @property
     def row(self) -> dict:

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
+from nemo_aligner.data.labels import only_item
+from nemo_aligner.data.reference_column import reference_text
 from nemo_aligner.data.rollout import Rollout
 from nemo_aligner.data.rollout_groups import Rollouts, as_lists, flattened
 from nemo_aligner.errors import ConfigError, RewardError
@@ -28,6 +30,7 @@ class LoadedReward:
     Args:
         resources: owns the processes.
         unscored: the reward of a response that could not be scored; None raises an error.
+        has_environment: the script has named an environment, and so has decided whether its reward counts.
         reworded: turns a command's error message into one for a script.
     """
 
@@ -36,10 +39,12 @@ class LoadedReward:
         rewards: RunningRewards,
         resources: contextlib.ExitStack,
         unscored: float | None,
+        has_environment: bool,
         reworded: Callable[[str], str],
     ):
         self._rewards = rewards
         self._unscored = unscored
+        self._has_environment = has_environment
         self._reworded = reworded
         self._finalizer = weakref.finalize(self, resources.close)
 
@@ -71,6 +76,7 @@ class LoadedReward:
         if all(rollout.episode is not None for rollout in rollouts):
             given.append("environments")
         check_records(signatures, ((_place(number), x.row) for number, x in enumerate(rollouts)), given=given)
+        self._check_nothing_is_ignored(rollouts)
         # The responses to a prompt are scored together, whatever their order.
         by_prompt: dict[int, list[int]] = {}
         for number, rollout in enumerate(rollouts):
@@ -93,6 +99,23 @@ class LoadedReward:
             rollout.reward = copy.reward if copy.is_judged else self._unscored
             rollout.parts = copy.parts
             rollout.details = copy.details
+
+    def _check_nothing_is_ignored(self, rollouts: Sequence[Rollout]) -> None:
+        """Raise ConfigError for what a command learns from its flags and its whole dataset, and a loop must state."""
+        labels = self._rewards.labels
+        for number, rollout in enumerate(rollouts):
+            state = rollout.episode and rollout.episode.environment
+            if getattr(state, "final_reward", None) is not None and not self._has_environment:
+                raise ConfigError(
+                    "the rollouts' environment has a get_reward; give load_reward that environment to add it, and "
+                    "also environment_weight=0 to leave it out"
+                )
+            reference = reference_text(rollout.row, [])
+            if labels and reference and labels.label_for(only_item(reference)) is None:
+                raise ConfigError(
+                    f"{_place(number)}: the reference {reference!r:.80} is not among the labels; add it, or "
+                    "give each value its name, as in labels={0: 'negative', 1: 'positive'}"
+                )
 
     def close(self) -> None:
         """End the reward's processes."""

@@ -136,7 +136,7 @@ def test_several_results_and_a_penalty_in_one_loss(precision, optimizer_name):
     weight.square().sum().backward()
     expected = flat(gradients_of(policy))
     optimizer.zero_grad()
-    penalty = weight.square().sum()
+    penalty = weight.square().sum().cpu()
     first, second = (-policy.token_logprobs(batch, grad=True).sum() / batch["mask"].sum() for batch in batches)
     (first + second + penalty).backward()
     assert (flat(gradients_of(policy)) - expected).norm() < (1e-5 if precision == "float32" else 1e-2) * expected.norm()
@@ -148,7 +148,7 @@ def test_several_results_and_a_penalty_in_one_loss(precision, optimizer_name):
 def test_a_parameter_of_a_subclass_in_the_loss():
     policy = tiny(model_class=Balance)
     logprobs = policy.token_logprobs(uneven_batch(), grad=True).sum(1)
-    (policy.log_z + logprobs).square().mean().backward()
+    (policy.log_z.cpu() + logprobs).square().mean().backward()
     assert policy.log_z.grad.item() == pytest.approx(2 * logprobs.mean().item())
 
 

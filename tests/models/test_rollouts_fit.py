@@ -3,12 +3,14 @@
 import math
 import pickle
 import re
+from dataclasses import replace
 
 import pandas as pd
 import pytest
 import torch
 
 from nemo_aligner import load_reward
+from nemo_aligner.data.chat.reasoning import Message
 from nemo_aligner.errors import ConfigError, RewardError
 from tests.support.habits import tiny
 
@@ -60,6 +62,57 @@ def test_a_text_for_another_prompt_keeps_its_ending(policy, ending):
     expected = policy.learn(second)
     assert policy.learn(QUESTIONS[1:], [first[0].text.lstrip()]) == pytest.approx(expected)
     assert policy.learn(QUESTIONS[1:], [str(first[0].text)]) > 2 * expected
+
+
+def test_strip_keeps_the_white_space_before_a_stop_string(policy):
+    first, second = sampled(policy, n=1, end_strings=["two"])
+    assert first[0].text == "one "
+    for question, group in zip(QUESTIONS, (first, second), strict=True):
+        assert policy.learn([question], [first[0].text.strip()]) == pytest.approx(policy.learn(group))
+
+
+def test_the_prompts_of_several_calls_have_different_numbers(policy):
+    groups = sampled(policy, QUESTIONS[:1]) + sampled(policy, QUESTIONS[1:])
+    assert policy.as_batch(groups)["prompt_index"].tolist() == [0, 0, 1, 1]
+
+
+@pytest.mark.slow
+def test_the_text_of_an_episode_stands_for_all_its_turns(policy):
+    class TwoTurns:
+        def reset(self, **row):
+            self.replies = [None, "Again."]
+
+        def reply_to(self, text):
+            return self.replies.pop()
+
+    ((rollout,),) = sampled(policy, QUESTIONS[:1], n=1, environment=TwoTurns, max_length=200)
+    assert len(rollout.turns) == 2
+    assert policy.learn(QUESTIONS[:1], [rollout.text]) == policy.learn([rollout])
+    with pytest.raises(ValueError, match="several turns"):
+        policy.learn(QUESTIONS[1:], [rollout.text])
+
+
+@pytest.mark.slow
+def test_episodes_with_different_tasks_vote_apart(policy):
+    class Task:
+        def reset(self, task, **row):
+            return task
+
+    groups = sampled(policy, [{"question": "Count.", "task": task} for task in "xy"], environment=Task)
+    for answer, group in zip("12", groups, strict=True):
+        for rollout in group:
+            rollout.completion = replace(rollout.completion, answer=Message(answer), turns=None, finish_reason="stop")
+    with load_reward("majority_vote") as grade:
+        assert policy.as_batch(grade(groups))["rewards"].tolist() == [1] * 4
+
+
+@pytest.mark.slow
+def test_numbers_as_references_need_named_labels(policy):
+    groups = sampled(policy, [{"question": "Count.", "label": 1}])
+    with load_reward("label", labels=["none", WHOLE]) as grade, pytest.raises(ConfigError, match="each value its name"):
+        grade(groups)
+    with load_reward("label", labels={0: "none", 1: WHOLE}) as grade:
+        assert grade(groups)[0][0].reward == 1
 
 
 def test_what_is_no_batch_of_rollouts(policy):
@@ -137,6 +190,12 @@ def test_an_environments_own_reward(policy):
 
     with load_reward(environment=Fixed) as grade:
         assert [group[0].reward for group in grade(sampled(policy, environment=Fixed))] == [0.25, 0.25]
+    groups = sampled(policy, ROWS, environment=Fixed)
+    with load_reward("exact_match") as grade, pytest.raises(ConfigError, match="environment_weight=0"):
+        grade(groups)
+    for weight, expected in ((None, [1.25, 0.25]), (0, [1, 0])):
+        with load_reward("exact_match", environment=Fixed, environment_weight=weight) as grade:
+            assert [group[0].reward for group in grade(groups)] == expected
 
 
 @pytest.mark.parametrize(

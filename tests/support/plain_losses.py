@@ -52,7 +52,7 @@ def loss_of_policy(name, policy, batch, teacher=None):
 
 
 def all_logprobs(model, batch):
-    return model(batch["response_tokens"]).logits[:, :-1].double().log_softmax(-1)
+    return model(batch["response_tokens"]).logits[:, :-1].cpu().double().log_softmax(-1)
 
 
 def token_logprobs(model, batch):

@@ -83,7 +83,13 @@ def load_reward(
         except ConfigError as error:
             error.args = (for_python(str(error)),)
             raise
-        return LoadedReward(running, resources.pop_all(), unscored, _for_a_loop)
+        return LoadedReward(
+            running,
+            resources.pop_all(),
+            unscored=unscored,
+            has_environment=environment is not None,
+            reworded=_for_a_loop,
+        )
 
 
 def _for_a_loop(message: str) -> str:

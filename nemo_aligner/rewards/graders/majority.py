@@ -46,7 +46,7 @@ class MajorityVote(LabelAwareGrader):
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
 
-    version = 6
+    version = 7
 
     min_share: float = Field(0.0, ge=0, le=1, description="minimum share of a prompt's responses that must agree")
 
@@ -94,7 +94,8 @@ class MajorityVote(LabelAwareGrader):
 
 
 def _prompt_key(record: Mapping, prompt: str) -> str:
-    return json.dumps([prompt, record.get("messages"), record.get("text")], default=str)
+    opening = getattr(prompt, "messages", None)  # of an episode, with the task that its environment has given
+    return json.dumps([prompt, opening, record.get("messages"), record.get("text")], default=str)
 
 
 def _answer_of(reply: Reply) -> str:

@@ -16,7 +16,7 @@ from nemo_aligner.data.chat.reasoning import THINK
 from nemo_aligner.data.nlp.given_prompts import records_of, responses_of
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids
-from nemo_aligner.data.rollout import OpenText, Prompt, Rollout, RolloutBatch
+from nemo_aligner.data.rollout import Prompt, Rollout, RolloutBatch, SampledText
 from nemo_aligner.data.rollout_groups import Rollouts, flattened
 from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks
 from nemo_aligner.generation.completions import Detokenizer
@@ -55,8 +55,8 @@ def as_batch(policy: Policy, rollouts: Rollouts) -> dict[str, Any]:
 
     Returns:
         `response_tokens` int64 [B, S]; `mask` float32 [B, S - 1], which is 1 for each sampled token, also of a
-        truncated response; `prompt_lengths`, `response_lengths` and `prompt_index` int64 [B]; `is_end` bool [B];
-        `records`, the B dataset rows; and once all are scored, `rewards` float32 [B].
+        truncated response; `prompt_lengths` and `response_lengths` int64 [B]; `prompt_index` int64 [B], which numbers
+        the prompts from 0; `is_end` bool [B]; `records`, the B dataset rows; and if all are scored, `rewards` [B].
 
     Raises:
         TypeError: if an item is no rollout.
@@ -71,6 +71,8 @@ def as_batch(policy: Policy, rollouts: Rollouts) -> dict[str, Any]:
     columns = RolloutBatch(rows, policy.tokenizer.eos_id, width=1)
     batch = {name: column for name, column in columns.items() if name not in _COLUMNS_OF_RUNS}
     batch["mask"] = batch_pad_to_fixed_len([rollout.mask for rollout in rows], columns.width - 1, 0.0)
+    numbers = {prompt: number for number, prompt in enumerate(dict.fromkeys(rollout.prompt for rollout in rows))}
+    batch["prompt_index"] = torch.tensor([numbers[rollout.prompt] for rollout in rows], dtype=torch.int64)
     return batch
 
 
@@ -103,12 +105,17 @@ def training_batch(policy: Policy, prompts: Iterable, responses: Iterable[str | 
 def _target(prompt: Prompt, response: str | Rollout, tokenizer: TokenizerSpec) -> Rollout:
     """Return the rollout that teaches this response. One that was sampled without an EOS token gets none."""
     text = response.text if isinstance(response, Rollout) else response
-    sampled = response.rollout if isinstance(response, OpenText) else response
-    if isinstance(sampled, Rollout) and text == sampled.text and torch.equal(prompt.tokens, sampled.prompt.tokens):
-        return sampled
-    is_finished = not isinstance(text, OpenText)
-    if isinstance(text, OpenText):
-        text += text.rollout.parsed.stop_string
+    sampled = response.rollout if isinstance(response, SampledText) else response
+    is_finished = True
+    if isinstance(sampled, Rollout):
+        if text.strip() == sampled.text.strip():
+            if torch.equal(prompt.tokens, sampled.prompt.tokens):
+                return sampled
+            text = sampled.text  # with the white space before a stop string
+        if len(sampled.own_parts) > 1:
+            raise ValueError("a response of several turns can be trained only unchanged, and for its own prompt")
+        text += sampled.parsed.stop_string
+        is_finished = sampled.has_eos
     return Targets(tokenizer).of_answer(prompt, assistant_message(_with_one_tag(text)), is_finished)
 
 
