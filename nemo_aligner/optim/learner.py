@@ -64,6 +64,8 @@ class Learner:
         is_exclusive: nothing but the library's trainer reads the gradients or changes the weights. That spares it the
             gathering of sharded gradients and the search for edited weights, and lets it overlap the all-gather.
         num_skipped_steps: the most recent steps whose gradient was not finite.
+        is_base_trained: the weights other than LoRA adapters have been trained since the model was loaded.
+        is_base_saved: a file has these weights as they are.
     """
 
     def __init__(self, model: TrainedModel, sampling: Sampling | None = None, streams_state: bool = False):
@@ -73,6 +75,8 @@ class Learner:
         self.dither_seed: int | None = None
         self.is_exclusive = False
         self.num_skipped_steps = 0
+        self.is_base_trained = False
+        self.is_base_saved = True
         self.kind = PlainOptimizer(model)
         self.optimizer: torch.optim.Optimizer | None = None
         self.schedule: torch.optim.lr_scheduler.LRScheduler | None = None
@@ -483,6 +487,9 @@ class Learner:
         if self._is_gradient_finite():
             if not self._has_discarded_gradient:  # a script's second optimizer finds no gradient at all
                 self.num_skipped_steps = 0
+            if not self._replaced_by_adapters:
+                self.is_base_trained = True
+                self.is_base_saved = False
             return True
         self.zero_grad()
         self._has_discarded_gradient = True

@@ -7,11 +7,13 @@ import torch
 
 from nemo_aligner.common.log import warn_once
 from nemo_aligner.common.precision import is_bf16
+from nemo_aligner.common.settings import value_at
 from nemo_aligner.common.stored_files import workspace
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.lora_base import check_base_is_saved
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.nlp.gpt.saving import save_base_to, save_to
 from nemo_aligner.models.restore import load_checkpoint_model_config
@@ -26,6 +28,11 @@ def export_policy(policy: Policy, folder: Path, merge_adapters: bool) -> None:
     if added := list(policy.learner.added.by_name()):
         warn_once(f"a Hugging Face model has no place for {', '.join(added)}; save_to keeps such parameters")
     folder = folder.expanduser().resolve()
+    if not merge_adapters:
+        check_base_is_saved(policy)
+    source = value_at(policy.cfg, "hf_base_model.name")
+    if policy.use_peft and (str(folder) in policy.whole_archives or (source and Path(source).resolve() == folder)):
+        raise ConfigError(f"{folder} is the base model, which its adapters and checkpoints need; give another folder")
     with contextlib.ExitStack() as stack:
 
         def reserve() -> Path:
@@ -46,6 +53,8 @@ def export_policy(policy: Policy, folder: Path, merge_adapters: bool) -> None:
                 _export(policy, trained, base, folder)
 
         fail_on_all_ranks(export, ConfigError, OSError)
+    if not policy.use_peft:
+        policy.whole_archives.add(str(folder))
 
 
 def _outputs_for(folder: Path) -> Outputs:

@@ -1,13 +1,17 @@
 """`save_checkpoint`, `load_checkpoint` and `save_pretrained` on one rank."""
 
 import errno
+import json
 import random
 
 import numpy as np
 import pytest
 import torch
+from nemo.collections.nlp.parts.peft_config import LoraPEFTConfig
+from omegaconf import OmegaConf
 from transformers import AutoTokenizer
 
+from nemo_aligner import load_policy
 from nemo_aligner.checkpoint import background_save, loop_folder
 from nemo_aligner.errors import ConfigError, NotFinite
 from tests.support import plain_losses as plain
@@ -210,6 +214,39 @@ def test_transformers_computes_the_same_as_the_exported_policy(tmp_path, kind):
     torch.testing.assert_close(policy.token_logprobs(batch), expected, atol=2e-5, rtol=0)
     assert is_adapter or AutoTokenizer.from_pretrained(tmp_path / "out").chat_template
     assert {path.name for path in tmp_path.iterdir()} == {"base", "out", ".out.outputs.json"}
+
+
+def add_adapters(policy):
+    peft = {"peft_scheme": "lora", "lora_tuning": policy.cfg.peft.lora_tuning}
+    policy.add_adapter(LoraPEFTConfig(OmegaConf.merge(policy.cfg, {"peft": peft})))
+
+
+def test_adapters_on_a_trained_model_need_that_model_in_a_file(tmp_path):
+    policy = tiny()
+    update(policy, policy.get_optimizer())
+    add_adapters(policy)
+    with pytest.raises(ConfigError, match="in no file"):
+        policy.save_checkpoint(tmp_path / "loop", 1)
+    with pytest.raises(ConfigError, match="in no file"):
+        policy.save_pretrained(tmp_path / "adapters", merge_adapters=False)
+    policy.save_pretrained(tmp_path / "merged")
+
+
+def test_adapters_neither_replace_their_base_nor_name_another(tmp_path):
+    policy = tiny()
+    update(policy, policy.get_optimizer())
+    policy.save_checkpoint(tmp_path / "loop", 1)
+    policy.save_pretrained(tmp_path / "base")
+    add_adapters(policy)
+    update(policy, policy.get_optimizer())
+    with pytest.raises(ConfigError, match="has the base model"):
+        policy.save_checkpoint(tmp_path / "loop", 2)
+    policy.save_checkpoint(tmp_path / "second_loop", 2)
+    for each in (policy, load_policy(tmp_path / "base", *LORA)):
+        with pytest.raises(ConfigError, match="is the base model"):
+            each.save_pretrained(tmp_path / "base")
+    policy.save_pretrained(tmp_path / "adapters", merge_adapters=False)
+    assert json.loads((tmp_path / "adapters/adapter_config.json").read_text())["base_model_name_or_path"] is None
 
 
 def test_an_export_replaces_no_file_of_the_users(tmp_path):

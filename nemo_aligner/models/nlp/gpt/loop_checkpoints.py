@@ -18,7 +18,7 @@ from nemo_aligner.checkpoint.loop_folder import TENSORS, find_checkpoint, read_l
 from nemo_aligner.checkpoint.parameter_states import ParameterStates
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process
 from nemo_aligner.errors import ConfigError, naming
-from nemo_aligner.models.nlp.gpt.lora_base import check_same_base, sample_of_policy
+from nemo_aligner.models.nlp.gpt.lora_base import check_base_is_saved, check_same_base, sample_of_policy
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_adapters
 from nemo_aligner.models.nlp.gpt.operations import operation
 from nemo_aligner.models.nlp.gpt.protocol import Policy
@@ -54,8 +54,9 @@ def save_checkpoint(policy: Policy, folder: str | Path, step: int, **objects: An
     policy.sampler.leave()
     with operation(policy, changes_or_saves=True):
         optimizers, others = _sorted_objects(policy, objects)
+        check_base_is_saved(policy)
         check_finite(policy.named_parameters())
-        policy.loop_id = from_first_process(lambda: _claim(folder, policy.loop_id))
+        policy.loop_id = from_first_process(lambda: _claim(folder, policy))
         states = ParameterStates(policy.sharded_state_dict())
 
         def collect() -> tuple[dict[str, Any], dict[str, Any]]:
@@ -69,6 +70,7 @@ def save_checkpoint(policy: Policy, folder: str | Path, step: int, **objects: An
         with writing_checkpoint(folder, step, record) as tensors:
             index = states.save(tensors)
             record["index"] = storable(index, "an optimizer's state")
+    learner.is_base_saved = True
 
 
 def load_checkpoint(policy: Policy, folder: str | Path, **objects: Any) -> int:
@@ -105,6 +107,9 @@ def load_checkpoint(policy: Policy, folder: str | Path, **objects: Any) -> int:
     policy.sampler.num_responses = Counter(own["num_responses"])
     policy.randomness.load_state_dict(own["randomness"])
     policy.loop_id = record["loop_id"]
+    if not policy.use_peft:
+        learner.is_base_trained = True
+        learner.is_base_saved = True
     return record["step"]
 
 
@@ -135,15 +140,18 @@ def _sorted_objects(policy: Policy, objects: Mapping[str, Any]) -> tuple[dict[st
     return optimizers, others
 
 
-def _claim(folder: Path, loop_id: str | None) -> str:
-    """Return the id of this loop. Raises ConfigError if the folder has the checkpoint of another."""
+def _claim(folder: Path, policy: Policy) -> str:
+    """Return the id of this loop. Raises ConfigError if the folder has a checkpoint that must stay."""
     earlier = find_checkpoint(folder)
-    if earlier is not None and read_loop_record(earlier)["loop_id"] != loop_id:
+    record = None if earlier is None else read_loop_record(earlier)
+    if record is not None and record["loop_id"] != policy.loop_id:
         raise ConfigError(
             f"{earlier} is the checkpoint of another loop; continue that with load_checkpoint, give another folder, "
             "or remove it"
         )
-    return loop_id or uuid.uuid4().hex
+    if record is not None and policy.use_peft and not record["has_adapters"]:
+        raise ConfigError(f"{earlier} has the base model, which the adapters alone would replace; give another folder")
+    return policy.loop_id or uuid.uuid4().hex
 
 
 def _shared_state(policy: Policy, optimizers: Mapping[str, Optimizer], states: ParameterStates) -> dict[str, Any]:

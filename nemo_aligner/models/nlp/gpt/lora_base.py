@@ -78,5 +78,14 @@ def check_same_base(adapters: DictConfig, model: DictConfig, sample: Mapping[str
         )
 
 
+def check_base_is_saved(policy: Policy) -> None:
+    """Raise ConfigError if the policy's adapters belong to trained weights that exist only in memory."""
+    if policy.use_peft and not policy.learner.is_base_saved:
+        raise ConfigError(
+            "the model was trained before it got its LoRA adapters, and those weights are in no file, so the adapters "
+            "alone could not be used again; save the model before add_adapter, or now merged, with save_pretrained"
+        )
+
+
 def _name_of(cfg: DictConfig) -> str:
     return OmegaConf.select(cfg, "hf_base_model.name") or "an unnamed model"

@@ -72,6 +72,8 @@ def add_adapters_(model: Policy, peft: Mapping, follows_model_seed: bool = False
     model._optimizer = None
     with open_dict(model.cfg):
         model.cfg.peft = cfg.peft
+        if model.learner.is_base_trained:  # an export of the adapters must not name the untrained model as their base
+            model.cfg.pop("hf_base_model", None)
     _add_to_layers(model, cfg, follows_model_seed)
     model.fixed_settings.pop("optim", None)
     model.fixed_settings |= values_at(model.cfg, ("peft.peft_scheme", "peft.lora_tuning"))

@@ -98,7 +98,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         self.reference_weights: ReferenceWeights | None = None
         self.weight_rms: float | None = None
         self.base_checksums: list[int] | None = None  # of the weights to which LoRA adapters were added
-        self.whole_archives: set[str] = set()  # that `save_to` has written; adapters may not replace them
+        self.whole_archives: set[str] = set()  # and exports that it has written; adapters may not replace them
         self.loop_id: str | None = None  # tells the script's own checkpoints from those of another loop
         self.is_saving_archive = False
         self.is_building_optimizer = False

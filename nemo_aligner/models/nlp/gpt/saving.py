@@ -44,6 +44,7 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
         _write_archive(policy, path)
     if not policy.use_peft:
         policy.whole_archives.add(str(path.resolve()))
+        policy.learner.is_base_saved = True
 
 
 def _write_archive(policy: Policy, path: Path) -> None:
