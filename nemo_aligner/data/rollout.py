@@ -6,6 +6,7 @@ Legend: B rollouts, S their padded width, P that of their prompts.
 """
 
 import math
+import pickle
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeGuard
@@ -86,6 +87,13 @@ class SampledText(str):
         sampled = cls(text)
         sampled.rollout = rollout
         return sampled
+
+    def __getstate__(self) -> bytes:
+        """Return the rollout by value. `multiprocessing` would share each tensor through a file that must stay open."""
+        return pickle.dumps(self.rollout)
+
+    def __setstate__(self, state: bytes) -> None:
+        self.rollout = pickle.loads(state)
 
     def strip(self, chars: str | None = None, /) -> "SampledText":
         return self.of(super().strip(chars), self.rollout)
