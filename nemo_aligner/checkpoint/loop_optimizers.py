@@ -14,7 +14,8 @@ from nemo_aligner.compat.torch.live_optimizers import live_optimizers
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.learner import Learner
 from nemo_aligner.optim.mcore import McoreOptimizer
-from nemo_aligner.optim.script_optimizer import ShardedAdam, parameters_of
+from nemo_aligner.optim.script_optimizer import ShardedAdam
+from nemo_aligner.optim.torch_hooks import parameters_of
 
 _MEMBERS = ("params", "param_names")  # of a parameter group; all else is a setting
 

@@ -13,6 +13,7 @@ from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim import reduction
 from nemo_aligner.optim.plain import TrainedModel
+from nemo_aligner.optim.torch_hooks import parameters_of
 
 
 def added_modules(model: TrainedModel) -> dict[str, torch.nn.Module]:
@@ -56,8 +57,7 @@ class AddedParameters:
     def check_none_is_missing(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if the optimizer has other parameters, whose gradients differ between the replicas."""
         added = set(self.by_name().values())
-        held = (parameter for group in optimizer.param_groups for parameter in group["params"])
-        outside = [x for x in held if x not in added and not hasattr(x, "tensor_model_parallel")]
+        outside = [x for x in parameters_of(optimizer) if x not in added and not hasattr(x, "tensor_model_parallel")]
         if not outside or not reduction.has_replicas():
             return
         sizes = [None if parameter.grad is None else parameter.grad.abs().sum().item() for parameter in outside]
@@ -104,8 +104,7 @@ class AddedParameters:
         return [parameter for parameter in self.by_name().values() if not self._is_in_an_optimizer(parameter)]
 
     def _is_in_an_optimizer(self, parameter: Parameter) -> bool:
-        groups = (group for optimizer in self._live_optimizers for group in optimizer.param_groups)
-        return any(each is parameter for group in groups for each in group["params"])
+        return any(each is parameter for optimizer in self._live_optimizers for each in parameters_of(optimizer))
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         """Return host copies of the optimizer state, by parameter name."""

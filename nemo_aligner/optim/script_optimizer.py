@@ -11,6 +11,7 @@ from nemo_aligner.distributed.layout import model_parallel_place, place_in_words
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.learner import Learner
 from nemo_aligner.optim.mcore import McoreOptimizer
+from nemo_aligner.optim.torch_hooks import parameters_of
 
 _SETTINGS = ("lr", "betas", "eps", "weight_decay")
 
@@ -162,10 +163,6 @@ def complete_state_dict(learner: Learner, optimizer: torch.optim.Optimizer, sche
 
     optimizer.state_dict = state_dict
     optimizer.load_state_dict = load_state_dict
-
-
-def parameters_of(optimizer: torch.optim.Optimizer) -> list[Parameter]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _load_with_masters(

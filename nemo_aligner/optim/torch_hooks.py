@@ -47,7 +47,7 @@ def watch(owner: GradientOwner, parameters: Iterable[Parameter]) -> None:
 
 def zero_other_gradients(optimizer: torch.optim.Optimizer, set_to_none: bool) -> None:
     """Reset the gradients of all `Parameter`s in the optimizer, such as those of a script's `add_param_group`."""
-    for parameter in _tensors_of(optimizer):
+    for parameter in parameters_of(optimizer):
         if isinstance(parameter, Parameter) and parameter.grad is not None:
             parameter.grad = None if set_to_none else parameter.grad.zero_()
 
@@ -72,7 +72,7 @@ def _install() -> None:
     take_over_clipping_norm(_clipping_norm)
 
 
-def _tensors_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[Parameter]:
     return [tensor for group in optimizer.param_groups for tensor in group["params"]]
 
 
@@ -93,14 +93,14 @@ def _before_step(optimizer: torch.optim.Optimizer, args: tuple, kwargs: dict[str
 
 
 def _begin_step(optimizer: torch.optim.Optimizer) -> None:
-    tensors = _tensors_of(optimizer)
+    tensors = parameters_of(optimizer)
     for owner, ids in list(_parameter_ids.items()):
         parameters = [tensor for tensor in tensors if id(tensor) in ids]
         if not parameters:
             continue
         _waiting.setdefault(optimizer, []).append(owner)
         if not owner.begin_script_step(optimizer, parameters):
-            for tensor in _tensors_of(optimizer):
+            for tensor in parameters_of(optimizer):
                 tensor.grad = None
 
 
