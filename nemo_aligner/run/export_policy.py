@@ -12,7 +12,9 @@ from nemo_aligner.common.stored_files import workspace
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.peft_adapters import export_adapters
 from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.layers.hooks import hooked_modules
 from nemo_aligner.models.nlp.gpt.lora_base import check_base_is_saved
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.nlp.gpt.saving import save_base_to, save_to
@@ -26,7 +28,8 @@ def export_policy(policy: Policy, folder: Path, merge_adapters: bool) -> None:
     if not (merge_adapters or policy.use_peft):
         raise ConfigError("merge_adapters=False writes only LoRA adapters, but the model has none; leave it out")
     if added := list(policy.learner.added.by_name()):
-        warn_once(f"a Hugging Face model has no place for {', '.join(added)}; save_to keeps such parameters")
+        _check_only_the_loss_uses(policy, added)
+        warn_once(f"the export has only the language model, without {', '.join(added)}; save_to keeps those too")
     folder = folder.expanduser().resolve()
     if not merge_adapters:
         check_base_is_saved(policy)
@@ -55,6 +58,16 @@ def export_policy(policy: Policy, folder: Path, merge_adapters: bool) -> None:
         fail_on_all_ranks(export, ConfigError, OSError)
     if not policy.use_peft:
         policy.whole_archives.add(str(folder))
+
+
+def _check_only_the_loss_uses(policy: Policy, added: list[str]) -> None:
+    """Raise ConfigError if a hook may bring the added parameters into the model's output. Collective."""
+    has_hooks = any(hooked_modules(chunk) for chunk in policy.get_model_module_list())
+    if over_ranks("MAX", int(has_hooks)):
+        raise ConfigError(
+            f"a Hugging Face model has neither the policy's hooks nor {', '.join(added)}, so it could compute other "
+            "outputs; remove the hooks to export the model without them, or call save_to"
+        )
 
 
 def _outputs_for(folder: Path) -> Outputs:

@@ -216,6 +216,15 @@ def test_transformers_computes_the_same_as_the_exported_policy(tmp_path, kind):
     assert {path.name for path in tmp_path.iterdir()} == {"base", "out", ".out.outputs.json"}
 
 
+def test_an_export_is_refused_if_a_hook_may_use_an_added_parameter(tmp_path):
+    policy = tiny(model_class=Balance)
+    with policy.model.embedding.register_forward_hook(lambda module, inputs, output: output + policy.log_z):
+        with pytest.raises(ConfigError, match="neither the policy's hooks nor log_z"):
+            policy.save_pretrained(tmp_path / "out")
+        assert not (tmp_path / "out").exists()
+    policy.save_pretrained(tmp_path / "out")
+
+
 def add_adapters(policy):
     peft = {"peft_scheme": "lora", "lora_tuning": policy.cfg.peft.lora_tuning}
     policy.add_adapter(LoraPEFTConfig(OmegaConf.merge(policy.cfg, {"peft": peft})))
