@@ -53,6 +53,7 @@ nav:
   - Reference:
       - Runs:
           - reference/training.md
+          - reference/decisions.md
           - reference/evaluation.md
           - reference/running.md
           - reference/troubleshooting.md

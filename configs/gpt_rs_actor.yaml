@@ -125,6 +125,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     validation_impl: null
     seq_length: ${model.encoder_seq_length} # maximum tokens of prompt and response together
     in_order: null # train in file order instead of shuffling, as for a curriculum
+    # leave out the rows of an epoch that fill no whole step. SFT (data_impl=rollouts) chooses false, and trains on them
+    # in a smaller step
+    drop_last: true
     columns: null # dataset column mapping, such as {messages: question, answer: solution}
     # the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds them in the data
     labels: null
@@ -149,7 +152,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     # job that is the reward
     response_format: null
     system_column: true # use a column named system or system_prompt as the system message; false: ordinary data
-    assistant_turns: last # which turns of a conversation --rollouts trains on; last: those after the last user message
+    # which turns of a conversation --rollouts trains on; last: those after the last user message. SFT chooses all for
+    # files without rewards
+    assistant_turns: last
     every_turn: false # make a prompt of every assistant turn in a prompt file, with the turns before it as context
     # true: SFT learns only the first entry of a list of reference answers; null: true if a reward is exact_match or
     # math
@@ -227,7 +232,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     # global_batch: mean over all response tokens; micro_batch: mean of the micro-batch means
     loss_normalization: global_batch
     # how weights are rounded to bf16 when they are loaded, updated and exported. stochastic keeps small updates, and is
-    # the default of megatron-rs train and load_policy; nearest loses them
+    # chosen wherever the optimizer allows it; nearest loses them
     rounding: nearest
     # instead of reward, a weighted sum of several, each logged under its name: {<name>: {weight: 1.0, target: ...,
     # kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here is a section like the one above, or
@@ -291,7 +296,9 @@ model: # keys that are not listed here come from the checkpoint's own config
       # without a threshold: skip prompts whose responses all tie below the step's highest reward. If 6 prompts have low
       # partial credit and 4 do better, the lowest 2 are skipped too
       skip_unsolved: false
-      skip_failed: false # without a threshold: if all rewards of a step are 0 or 1, train on no response with 0
+      # without a threshold: train on no response with its step's lowest reward, unless all rewards of the step are
+      # equal and positive
+      skip_failed: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false
       # raft: train on the best or the correct responses; maxrl: also penalize wrong responses, which needs

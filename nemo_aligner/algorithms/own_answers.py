@@ -32,9 +32,10 @@ class OwnAnswers:
 
     def begin_rollouts(self, batches: Sequence[Sequence[Prompt]], needs: Mapping[Prompt, Need], *_) -> RolloutStream:
         """A rollout for each prompt."""
-        return GivenStream([self._rollout(prompt) for prompt, need in needs.items() if 0 not in need.known])
+        return GivenStream([self.rollout(prompt) for prompt, need in needs.items() if 0 not in need.known])
 
-    def _rollout(self, prompt: Prompt) -> Rollout:
+    def rollout(self, prompt: Prompt) -> Rollout:
+        """Return a prompt's answer as a rollout. Raises ConfigError, with its place, if it is unusable."""
         answer = self._dataset.answer_message(prompt.index)
         try:
             ids = self._targets.of_answer(prompt, answer).response

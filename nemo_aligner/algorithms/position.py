@@ -12,6 +12,7 @@ from nemo_aligner.algorithms.progress import (
     compute_num_steps_per_epoch,
     data_position,
     has_other_step_size,
+    pads_last_step,
 )
 from nemo_aligner.algorithms.settings import LoopSettings
 from nemo_aligner.checkpoint.in_flight import COUNTERS
@@ -36,7 +37,10 @@ class Position:
         is_untrained: no step of the run has changed a weight, as far as its checkpoint shows.
         num_skipped_updates: optimizer steps since this start whose gradient was not finite.
         is_limited_by_time: whether `max_steps` is an estimate of the steps that fit in `trainer.rs.max_minutes`.
+        may_skip_long_prompts: a validation leaves out any number of prompts that are too long, as NeMo-Aligner does.
     """
+
+    may_skip_long_prompts = True
 
     def __init__(self, cfg: Any, train_dataloader: DataLoader, run_timer: Timer, num_sft_steps: int):
         self.cfg, self.train_dataloader, self.run_timer = cfg, train_dataloader, run_timer
@@ -171,7 +175,9 @@ class Position:
         self.step, _, self.rs_optimization_step = own.tolist()
         self.is_untrained = self.step == 0 or bool(state_dict.get("is_untrained"))
         sampler, num_per_step = self.train_dataloader.batch_sampler, self.num_prompts_per_step
-        self.consumed_samples, num_skipped = data_position(state_dict, sampler.total_samples, num_per_step)
+        self.consumed_samples, num_skipped = data_position(
+            state_dict, sampler.total_samples, num_per_step, drops_last=not pads_last_step(sampler)
+        )
         sampler.consumed_samples = self.consumed_samples
         self._num_steps_before = self.consumed_samples // num_per_step - self.step
         self.set_max_steps()

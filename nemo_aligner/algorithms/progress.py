@@ -10,6 +10,7 @@ from nemo_aligner.errors import ConfigError
 
 # Keys of a checkpoint's settings.
 PROMPTS_PER_STEP = "model.rs.num_rollout_samples"
+DROP_LAST = "model.data.drop_last"
 NUM_PROMPTS = "the number of training prompts"
 
 
@@ -84,6 +85,16 @@ def compute_limit_batches(number_of_batches: int, limit_batches: int | float | N
     raise TypeError(f"a limit of batches is an int, a float or None, not {limit_batches!r}")
 
 
+def count_epoch_steps(num_prompts: int, prompts_per_step: int, drops_last: bool) -> int:
+    """Return the steps of one epoch. Unless `drops_last`, the prompts that fill no whole step make a smaller one."""
+    return num_prompts // prompts_per_step if drops_last else -(-num_prompts // prompts_per_step)
+
+
+def pads_last_step(sampler: object) -> bool:
+    """Return whether a batch sampler, which may be a script's own, fills up the last step of an epoch."""
+    return getattr(sampler, "pads_last_step", False)
+
+
 def compute_num_steps_per_epoch(sampler, limit_train_batches: int | float | None = 1.0) -> int:
     """Full steps of `sampler.global_batch_size` rows in one pass over `sampler.total_samples` rows, then limited.
 
@@ -92,7 +103,7 @@ def compute_num_steps_per_epoch(sampler, limit_train_batches: int | float | None
     """
     if not sampler.drop_last:
         raise NotImplementedError("training with drop_last=False is not supported; build the dataloader with True")
-    num_steps = sampler.total_samples // sampler.global_batch_size
+    num_steps = count_epoch_steps(sampler.total_samples, sampler.global_batch_size, not pads_last_step(sampler))
     if limit_train_batches is None or (isinstance(limit_train_batches, float) and limit_train_batches > 1.0):
         limit_train_batches = 1.0
     if isinstance(limit_train_batches, int | float) and limit_train_batches < 0:
@@ -126,7 +137,7 @@ def check_progress(
     return run_validation, save_model, is_train_end
 
 
-def data_position(state: Mapping, num_prompts: int, prompts_per_step: int) -> tuple[int, int]:
+def data_position(state: Mapping, num_prompts: int, prompts_per_step: int, drops_last: bool = True) -> tuple[int, int]:
     """Where a run resumes in the stream of prompts over all epochs.
 
     An epoch consists of whole steps only, so with a different step size or number of prompts the position is
@@ -145,8 +156,9 @@ def data_position(state: Mapping, num_prompts: int, prompts_per_step: int) -> tu
     if settings is None:
         return int(state["step"]) * prompts_per_step, 0
     old_step = settings[PROMPTS_PER_STEP]
-    epoch, offset = divmod(int(state["consumed_samples"]), settings[NUM_PROMPTS] // old_step * old_step)
-    rows_per_epoch = num_prompts // prompts_per_step * prompts_per_step
+    old_rows = count_epoch_steps(settings[NUM_PROMPTS], old_step, settings.get(DROP_LAST, True)) * old_step
+    epoch, offset = divmod(int(state["consumed_samples"]), old_rows)
+    rows_per_epoch = count_epoch_steps(num_prompts, prompts_per_step, drops_last) * prompts_per_step
     offset = min(offset, rows_per_epoch)
     num_skipped = -offset % prompts_per_step
     return epoch * rows_per_epoch + offset + num_skipped, num_skipped

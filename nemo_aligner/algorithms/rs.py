@@ -6,6 +6,7 @@ import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -33,9 +34,11 @@ from nemo_aligner.algorithms.progress import (
     compute_num_rollout_microbatches,
     count_updates,
     count_validated,
+    pads_last_step,
 )
 from nemo_aligner.algorithms.prompt_batches import PromptStream, read_prompts
 from nemo_aligner.algorithms.recovery import Recovery
+from nemo_aligner.algorithms.reference_check import score_references
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.algorithms.start import Start
 from nemo_aligner.algorithms.step_batch import StepBatch
@@ -50,11 +53,12 @@ from nemo_aligner.common.overrides import is_overridden, overridable
 from nemo_aligner.common.tensors import round_up
 from nemo_aligner.common.words import step_name
 from nemo_aligner.data.rollout import Prompt, Rollout, RolloutBatch, are_equal_columns, is_intact
-from nemo_aligner.distributed.collectives import common_width, over_ranks
+from nemo_aligner.distributed.collectives import common_width, of_all_replicas, over_ranks
 from nemo_aligner.distributed.rollouts import gather_rollouts
 from nemo_aligner.distributed.timers import Timer, max_over_ranks
 from nemo_aligner.generation.given_responses import GivenRollouts
 from nemo_aligner.generation.settings import SamplingParams
+from nemo_aligner.generation.targets import Targets
 from nemo_aligner.models.settings import ModelSettings
 from nemo_aligner.monitoring.health import gap_metrics
 from nemo_aligner.monitoring.measurement import Measurement, SampledStep, measure_step, summarize
@@ -65,10 +69,11 @@ from nemo_aligner.monitoring.step_report import table_of
 from nemo_aligner.optim.learning_rate import replaced_rate
 from nemo_aligner.optim.step import optimizer_step
 from nemo_aligner.sampling.budget import Budget
+from nemo_aligner.sampling.failure import passing_threshold
 from nemo_aligner.sampling.first_estimate import FirstEstimate
 from nemo_aligner.sampling.phase import RolloutPhase
 from nemo_aligner.sampling.retry import Retry, exploring_params
-from nemo_aligner.sampling.selection import Acceptance, Selection, are_binary, groups_of
+from nemo_aligner.sampling.selection import Acceptance, Selection, groups_of
 from nemo_aligner.sampling.settings import SelectionSettings
 from nemo_aligner.sampling.step_rewards import StepRewards
 
@@ -150,9 +155,20 @@ class RSTrainer(Position):
             rollout_dir = model.log_dir / "rollouts"
         self.timer = StepClock()
         self.monitor = Monitor(
-            model, logger, self.timer, self.loop_settings, rs.accept, rs.selection, tuple(rs.rewards or ()),
-            rollout_dir, getattr(rm, "record_keys", ()), self._inference, self._loss, self.num_sft_steps,
-        )  # fmt: skip
+            model=model,
+            logger=logger,
+            timer=self.timer,
+            loop=self.loop_settings,
+            accept=rs.accept,
+            selection=rs.selection,
+            reward_names=tuple(rs.rewards or ()),
+            folder=rollout_dir,
+            record_keys=getattr(rm, "record_keys", ()),
+            inference=self._inference,
+            loss=self._loss,
+            num_sft_steps=self.num_sft_steps,
+            score_references=self._score_references,
+        )
         is_adaptive = self.max_rollouts_per_prompt is not None
         self.recovery = Recovery(model, rm, None if is_adaptive else num_rollouts_per_prompt, rollout_dir)
         self.rollout_phase = RolloutPhase(model, rm, self._sync_ranks, self.monitor.progress.say, self.timer)
@@ -177,7 +193,8 @@ class RSTrainer(Position):
             micro_batch_size=self.loop_settings.model_mbs or 1,
             data_parallel_size=parallel_state.get_data_parallel_world_size(),
         )
-        check_num_prompts(self.train_dataloader.batch_sampler.total_samples, self.num_prompts_per_step)
+        if not pads_last_step(self.train_dataloader.batch_sampler):
+            check_num_prompts(self.train_dataloader.batch_sampler.total_samples, self.num_prompts_per_step)
 
     # The loop
 
@@ -278,9 +295,10 @@ class RSTrainer(Position):
             count(0)  # undoes the count of `generate`: our caller counts these prompts
         num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
         max_samples = self.max_rollouts_per_prompt or num_comparable
-        sampled = SampledStep(
-            rollouts, kept, self.num_prompts_per_step, num_comparable, max_samples, self.is_supervised
-        )
+        num_prompts = self.num_prompts_per_step
+        if pads_last_step(self.train_dataloader.batch_sampler):
+            num_prompts -= sum(of_all_replicas(sum(prompt.is_padding for prompt in chain(*prompts))))
+        sampled = SampledStep(rollouts, kept, num_prompts, num_comparable, max_samples, self.is_supervised)
         self._step_state.samples.append(sampled)
         with self.timer("select"):
             metrics = {} if self._shortcuts.defers_metrics else self._measure(sampled)
@@ -321,9 +339,8 @@ class RSTrainer(Position):
         state.skipped -= {each.prompt.index for each in rollouts}
         if self.selection.settings.skip_unsolved and self.acceptance is None and not self.is_supervised:
             state.skipped |= StepRewards.of(groups_of(rollouts)).skipped()
-        if self.selection.settings.skip_failed and self.acceptance is None and not self.is_supervised:
-            is_binary = are_binary(each.reward for each in rollouts if not each.prompt.is_stand_in)
-            state.is_binary = bool(over_ranks("MIN", int(is_binary), parallel_state.get_data_parallel_group()))
+        if self.selection.settings.skip_failed and self.acceptance is None and not self.has_responses:
+            state.threshold = self._passing_threshold(rollouts)
         pending = set(phase.pending)  # still being scored; other unscored rollouts are surplus samples
         needed = [rollout for rollout in rollouts if rollout.reward is not None or rollout in pending]
         state.unlogged = Unlogged(self._split, self.step, needed)
@@ -331,12 +348,34 @@ class RSTrainer(Position):
             state.first_rollouts = needed
         return rollouts
 
+    def _passing_threshold(self, rollouts: Sequence[Rollout]) -> float | None:
+        """Return the lowest reward that is no failure among the rollouts of all replicas."""
+        own = {rollout.reward for rollout in rollouts if not rollout.prompt.is_stand_in}
+        rewards = [reward for reward in chain(*of_all_replicas(own)) if reward is not None]
+        threshold = passing_threshold(rewards)
+        # References are correct, and a length penalty must not drop the longest one. They fail only all together.
+        if self.is_supervised and threshold is not None and any(reward >= threshold for reward in rewards):
+            return None
+        return threshold
+
+    def _score_references(self, sampled: Sequence[Rollout]) -> list[Rollout] | None:
+        """Return the scored reference answers to these rollouts' prompts; None if the run cannot learn references."""
+        dataset = self.train_dataloader.dataset
+        has_tools = getattr(self.model, "environments", None) is not None
+        if has_tools or self.selection.settings.kl_penalty or not hasattr(dataset, "answer_message"):
+            return None
+        targets = Targets(self.model.tokenizer)
+        return score_references(
+            dataset, targets, self.rollout_phase.rm, self._sync_ranks, sampled, self.step_for_rewards
+        )
+
     @overridable
     def select(self, rollouts: list[Rollout]) -> list[Rollout]:
         """The K best of each prompt's scored rollouts, or with `model.rs.accept` those of them that are accepted."""
         # a prompt has a single reference answer, so there is nothing to choose from
         selection = replace(self.selection, settings=SelectionSettings()) if self._split == "sft" else self.selection
-        selection = replace(selection, acceptance=Acceptance(1.0)) if self._step_state.is_binary else selection
+        if self._step_state.threshold is not None:
+            selection = replace(selection, acceptance=Acceptance(self._step_state.threshold))
         skipped = self._step_state.skipped
         scored = [each for each in rollouts if each.reward is not None and each.prompt.index not in skipped]
         return selection.choose(scored, self.step, self._budget.is_adaptive)

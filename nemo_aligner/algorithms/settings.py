@@ -183,7 +183,7 @@ class RSSettings(OpenSection):
     rounding: Rounding = Field(
         "nearest",
         description="how weights are rounded to bf16 when they are loaded, updated and exported. stochastic keeps "
-        "small updates, and is the default of megatron-rs train and load_policy; nearest loses them",
+        "small updates, and is chosen wherever the optimizer allows it; nearest loses them",
     )
     reward: Annotated[RewardFunction, NULL_IS_EMPTY] = Field(
         RewardFunction(),

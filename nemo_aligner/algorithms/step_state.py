@@ -47,7 +47,7 @@ class StepState:
         first_rollouts: the first call's rollouts, which are saved for a resumed run if training runs out of memory.
         unlogged: the latest call's rollouts, which are logged even if the step fails.
         skipped: the indices of the prompts that `selection.skip_unsolved` leaves out, by their latest sampling.
-        is_binary: `selection.skip_failed` applies, because the latest sampling had only rewards of 0 and 1.
+        threshold: with `selection.skip_failed`, the lowest reward of the latest sampling that is no failure.
         samples: each sampling's rollouts and selection, until the step is logged.
         rows: the rollouts of which `generate_rs_data` has made padded tensors.
         trained_batches: the batches of the optimizer steps within `fit`.
@@ -58,7 +58,7 @@ class StepState:
     first_rollouts: list[Rollout] | None = None
     unlogged: Unlogged | None = None
     skipped: set[int] = field(default_factory=set)
-    is_binary: bool = False
+    threshold: float | None = None
     samples: list[SampledStep] = field(default_factory=list)
     rows: RolloutBatch | None = None
     trained_batches: list[Mapping] = field(default_factory=list)

@@ -1,18 +1,23 @@
 """Validation: sampling or measuring the validation set, logging the result, and early stopping."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import torch
+from megatron.core.parallel_state import get_data_parallel_group
 
 from nemo_aligner.algorithms.greedy_validation import GreedyValidation
 from nemo_aligner.algorithms.position import Position
 from nemo_aligner.algorithms.prompt_batches import read_prompts
 from nemo_aligner.algorithms.step_store import StepStore, UnscoredRollouts
+from nemo_aligner.common.coverage import are_too_many
+from nemo_aligner.common.flag_names import named
 from nemo_aligner.common.log import note
-from nemo_aligner.data.rollout import Prompt
-from nemo_aligner.errors import PromptError
+from nemo_aligner.data.rollout import Prompt, Rollout
+from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks
+from nemo_aligner.errors import PromptError, RewardError
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.monitoring.measurement import Measurement, measure_validation
 from nemo_aligner.monitoring.monitor import Monitor
@@ -68,10 +73,13 @@ class Validator:
     def read(self, dataloader_iter: Iterator, num_microbatches: int, dataset: Any) -> list[list[Prompt]]:
         """Read and return this replica's validation prompts, one list per micro-batch.
 
-        If a prompt cannot be read, record that this step's validation is still due, and raise PromptError.
+        If a prompt cannot be read, or too many are too long, record that this step's validation is still due, and raise
+        PromptError.
         """
         try:
             batches = read_prompts(dataloader_iter, num_microbatches, dataset)
+            if not self.position.may_skip_long_prompts:
+                _check_lengths(list(chain(*batches)))
         except PromptError:  # the step counts as done: a resumed run has to know that its validation is missing
             self.unscored.save("val", self.position.step, [])
             raise
@@ -83,16 +91,36 @@ class Validator:
         """Sample and score `num_rollouts` responses per validation prompt, and return the statistics of the responses.
 
         The statistics are also recorded in the monitor. The sampling parameters of validation are used.
+
+        Raises:
+            RewardError: if too many prompts lack a reward. The next start scores only those again.
         """
         step, model = self.position.step, self.model
         store = StepStore(self.monitor.rollout_log, self.unscored, "val", step)
         with model.sampling_by(model.val_sampling_params):
             rollouts = self.phase.run(batches, Budget(num_rollouts), store, self.position.step_for_rewards)
             params = SamplingParams.of(model.sampling_params)
+        self._check_coverage(rollouts)
         self._sampled = None if params.use_greedy else batches
         measurement = measure_validation(rollouts, num_rollouts, acceptance, model.tokenizer)
         self.monitor.add_validation(step, measurement, params.is_plain)
         return measurement
+
+    def _check_coverage(self, rollouts: list[Rollout]) -> None:
+        unscored = [rollout for rollout in rollouts if not (rollout.is_judged or rollout.prompt.is_padding)]
+        total = _count(rollout.prompt for rollout in rollouts)
+        num_missing = _count(rollout.prompt for rollout in unscored)
+        if not are_too_many(num_missing, total):
+            return
+        reasons = [str(rollout.details.get("unjudged", "returned None")) for rollout in unscored[:1]]
+        reason = next(chain(*of_all_replicas(reasons)))
+        for rollout in unscored:
+            rollout.reward = None
+        where = self.unscored.save("val", self.position.step, rollouts)
+        raise RewardError(
+            f"{num_missing:,} of {total:,} validation prompts lack a reward, so the score would cover only the "
+            f"others: the reward function {reason}; correct the reward, or remove those rows{where}"
+        )
 
     def finish(self, metrics: dict) -> dict:
         """Return the validation `metrics`, with metrics added for the drift from the starting model.
@@ -125,3 +153,19 @@ class Validator:
         self.stop_if_good()
         if position.step < position.max_steps:  # otherwise the run ends, with a report of all steps
             self.monitor.page.refresh()
+
+
+def _count(prompts: Iterable[Prompt]) -> int:
+    """Return the number of different prompts on all replicas, without those that only fill a batch."""
+    counted = {prompt for prompt in prompts if not prompt.is_padding}
+    return int(over_ranks("SUM", len(counted), get_data_parallel_group()))
+
+
+def _check_lengths(prompts: list[Prompt]) -> None:
+    total = _count(prompts)
+    num_long = _count(prompt for prompt in prompts if prompt.is_stand_in)
+    if are_too_many(num_long, total):
+        raise PromptError(
+            f"{num_long:,} of {total:,} validation prompts are empty or too long, so the score would cover only the "
+            f"others; lower {named('model.rs.length_params.max_length')}, or remove those rows and give another --run"
+        )

@@ -17,19 +17,22 @@ import torch
 from rich.console import Console
 
 from nemo_aligner.algorithms.own_answers import given_responses
+from nemo_aligner.algorithms.progress import count_epoch_steps
 from nemo_aligner.checkpoint.hf_weights.model_paths import is_archive
 from nemo_aligner.commands.resolver.automatic import STEPS_OF_A_BUDGET
 from nemo_aligner.commands.resolver.config_file import as_yaml, referenced_numbers
 from nemo_aligner.commands.resolver.learning_rate import rate_in_words
+from nemo_aligner.commands.resolver.model_class import model_class_of
 from nemo_aligner.commands.resolver.resolve import resolve
+from nemo_aligner.commands.resolver.stored_run import StoredRun
 from nemo_aligner.commands.resolver.train_request import TrainRequest
+from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.commands.train import check_can_export, check_responses
 from nemo_aligner.common.terminal import show, waiting, without_escapes
 from nemo_aligner.common.words import counted
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
 from nemo_aligner.configuration.draft import Draft
-from nemo_aligner.convert.export.options import PromptParts
 from nemo_aligner.convert.export.prompt import usage_in_words
 from nemo_aligner.convert.hf_source import open_source
 from nemo_aligner.data.chat.template import may_reason
@@ -57,7 +60,8 @@ from nemo_aligner.run.memory.packs import small_pack_lines
 from nemo_aligner.run.memory.plan import check_room, plan_in_words
 from nemo_aligner.run.memory.sizing import Sizing
 from nemo_aligner.run.prompt_search import checked_prompt
-from nemo_aligner.run.training import check_user_code
+from nemo_aligner.run.storage.run_folder import RunFolder
+from nemo_aligner.run.training import check_checkpoint, check_user_code
 from nemo_aligner.run.untrained_parts import warn_of_untrained_parts
 from nemo_aligner.run.user_code import UserCode
 from nemo_aligner.sampling.selection import Acceptance
@@ -67,25 +71,31 @@ _LONGEST_TEXT = 2000  # characters
 
 @exit_on_config_error()
 def dry_run(
-    request: TrainRequest, user_code: UserCode, parts: PromptParts, output: Path | None, carried: Iterable[str]
+    request: TrainRequest, user_code: UserCode, folder: RunFolder, subclasses: Subclasses, carried: Iterable[str]
 ) -> None:
     """Check a training request, and print what the run would do.
 
     On a terminal, print a summary. Otherwise print the settings as YAML for `--config`, and the rest as comments.
-    `carried` are the lines on what the starting model carries.
+    `carried` are the lines on what the starting model carries. `folder` is only read, so it need not be claimed.
     """
     show_only_notes()
     is_terminal = sys.stdout.isatty()
+    output = folder.output
     with waiting("choosing the settings"):
         source = config_and_tokenizer(request.model, request.options)
         stored, rms = stored_config(source), rms_of_model(source)
         model = tokenizer_path(request.model, request.options)
         if model.is_file() and not is_archive(model):  # GGUF
-            folder = user_code.enter_context(tempfile.TemporaryDirectory())
-            open_source(model).tokenizer().save_pretrained(folder)
-            model = Path(folder)
-        draft = resolve(request, stored, rms).draft
+            scratch = user_code.enter_context(tempfile.TemporaryDirectory())
+            open_source(model).tokenizer().save_pretrained(scratch)
+            model = Path(scratch)
+        resolution = resolve(request, stored, rms)
+        draft = resolution.draft
+        run = StoredRun(folder.folder, resolution.state, draft, stored)
+        model_class = model_class_of(subclasses.model)
+        comparison = run.compare(request, user_code, model_class, writes_output=lambda: not folder.is_exported())
         config, tokenizer = resolve_config(draft.values, stored), load_tokenizer(model)
+        check_checkpoint(config.values)
     if not is_terminal:
         print(as_yaml(draft))
     tools = user_code.tools(config.scoring)
@@ -95,14 +105,16 @@ def dry_run(
         lines = _summary(request, draft, config, example, answer)
     else:
         lines = _comments(request, draft, config, example, answer)
-    for line in chain(origin_in_words(request.model, request.options), carried, lines):
+    for line in chain(origin_in_words(request.model, request.options), carried, lines, comparison.lines()):
         write(line)
+    if not run.has_work_left:
+        write(f"finished   {folder.folder} has taken all its steps; nothing is left to train")
     check_user_code(config, user_code, str(model))
     reward_lines = user_code.reward_in_words(user_code.reward_sources(config.scoring), tools, config.scoring.schema)
     reasons = may_reason(tokenizer, example.text)
     for line in chain(label_lines(config, reasons), reward_lines(reasons, most_responses(config, _num_steps(config)))):
         write(line)
-    for line in usage_in_words(*checked_prompt(config, model, parts, output)):
+    for line in usage_in_words(*checked_prompt(config, model, folder.export_options.prompt_parts, output)):
         write(line)
     check_responses(request, Draft(config.values), model)
     check_room(config.values)
@@ -174,14 +186,14 @@ def _summary(request: TrainRequest, draft: Draft, config: RunConfig, example: Ex
 def _num_steps(config: RunConfig) -> int:
     """Return the number of steps of the whole run, including the SFT steps."""
     model, loop = config.settings.model, config.settings.trainer.rs
-    num_trained, _ = count_split_prompts(config.values.model.data, model.seed)
-    of_epochs = loop.max_epochs * (num_trained // model.rs.num_rollout_samples)
+    num_trained, _ = count_split_prompts(config.values.model.data)
+    of_epochs = loop.max_epochs * count_epoch_steps(num_trained, model.rs.num_rollout_samples, model.data.drop_last)
     return of_epochs if loop.max_steps < 0 else min(of_epochs, model.rs.sft_steps + loop.max_steps)
 
 
 def _split_in_words(config: RunConfig) -> str:
     model = config.settings.model
-    num_trained, num_held_out = count_split_prompts(config.values.model.data, model.seed)
+    num_trained, num_held_out = count_split_prompts(config.values.model.data)
     training = rows_in_words(_num_steps(config) * model.rs.num_rollout_samples, num_trained, "training")
     if config.settings.trainer.rs.val_check_interval == 0:
         return f"{training}, and no validation"

@@ -12,6 +12,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
+from nemo_aligner.common.coverage import check_coverage
 from nemo_aligner.common.log import log, warn_once
 from nemo_aligner.common.terminal import INDENT, counting
 from nemo_aligner.common.words import counted
@@ -40,7 +41,7 @@ from nemo_aligner.monitoring.report.run_files import PAGE
 from nemo_aligner.monitoring.report.scores import PASSES
 from nemo_aligner.offline.dataset import Tally
 from nemo_aligner.offline.evaluation_folder import WORK, EvaluationFolder
-from nemo_aligner.offline.failures import SCORING_FAILED, check_coverage, report_failures
+from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules

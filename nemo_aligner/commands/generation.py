@@ -7,15 +7,16 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 
 # isort: split
 from nemo_aligner.commands.interruptions import ending_in_one_line
+from nemo_aligner.common.coverage import check_coverage
 from nemo_aligner.common.words import counted
-from nemo_aligner.data.rollout import PART_PREFIX
+from nemo_aligner.data.reward_parts import PART_PREFIX
 from nemo_aligner.distributed.agreement import from_first_process
 from nemo_aligner.distributed.launch.launcher import check_unused_nodes, is_first_process
 from nemo_aligner.distributed.launch.meeting import meet_hosts
 from nemo_aligner.distributed.out_of_memory import OutOfMemory
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.offline.dataset import Tally, sibling, write_dataset
-from nemo_aligner.offline.failures import check_coverage, report_failures
+from nemo_aligner.offline.failures import report_failures
 from nemo_aligner.offline.job import Job, say
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules

@@ -127,6 +127,7 @@ def _check_and_train(
     from nemo_aligner.commands.resolver.answer_marks import choose_answer_marks
     from nemo_aligner.commands.resolver.carried import choose_carried
     from nemo_aligner.commands.resolver.labels import choose_labels
+    from nemo_aligner.commands.resolver.run_inputs import with_recognized_model
     from nemo_aligner.commands.resolver.train_request import run_folder, train_request
     from nemo_aligner.common.terminal import show, waiting
     from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -161,7 +162,8 @@ def _check_and_train(
         folder = None if flags.dry_run else stack.enter_context(RunFolder(run, output, export))
         user_code = stack.enter_context(UserCode())
         request = train_request(model, flags, overrides, run)
-        check_options_for_run(model, run, request.options)
+        recognized = with_recognized_model(request)
+        check_options_for_run(recognized.model, run, request.options)
         data = request.data
         with waiting("checking the data and the reward"):
             carried = [*carried_in_words(choose_carried(request, flags))]
@@ -174,8 +176,9 @@ def _check_and_train(
             with _starting():
                 from nemo_aligner.commands.dry_run import dry_run
 
-            return dry_run(request, user_code, parts, output, carried)
-        if (config := before_long_preparation(model, request.folder, request.options)) is not None:
+            return dry_run(request, user_code, RunFolder(run, output, export), subclasses, carried)
+        request = recognized
+        if (config := before_long_preparation(request.model, request.folder, request.options)) is not None:
             with waiting("checking that the model fits"), long_lived_objects():
                 import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first
 
@@ -183,7 +186,7 @@ def _check_and_train(
                 from nemo_aligner.commands.resolver.resolve import check_fits
 
                 check_fits(request, config)
-        with preparing_for_run(model, request.folder, request.options), _starting():
+        with preparing_for_run(request.model, request.folder, request.options), _starting():
             from nemo_aligner.commands.train import train
 
         train(request, user_code, folder, subclasses)
@@ -245,7 +248,7 @@ def generate(
     for name in sorted(flags.given - _APPLY_TO_FILES) if is_file else ():
         raise typer.BadParameter(f"{spellings(name)[0]} does not apply to a file of responses, as nothing is sampled")
     with exit_on_config_error():
-        settings = generate_settings(flags, is_file)
+        settings = generate_settings(flags, model if is_file else None)
     settings = _for_models(settings, [model], flags)
     with _starting():
         from nemo_aligner.commands import generation
@@ -307,11 +310,12 @@ def score(
         Path | None,
         _output(
             dir_okay=False,
-            help="New file to write: JSON Lines, or Parquet if it ends in .parquet (default: rewrite the input)",
+            help="File to write: JSON Lines, or Parquet if it ends in .parquet. Name the input itself to replace its "
+            "rewards (default: add rewards to an input that has none)",
         ),
     ] = None,
 ) -> None:
-    """Score a file of responses, adding or replacing their rewards."""
+    """Score a file of responses, and write them with their rewards."""
     from nemo_aligner.commands.resolver.offline_request import form_of, rewards_of
     from nemo_aligner.configuration.command_line import exit_on_config_error
 
@@ -448,6 +452,7 @@ def report(
     from nemo_aligner.monitoring.report.evaluation import print_evaluation
     from nemo_aligner.monitoring.report.finished_prompts import finished_in_words, worse_when_finished
     from nemo_aligner.monitoring.report.page import write_page
+    from nemo_aligner.monitoring.report.result import verdict_in_words
     from nemo_aligner.monitoring.report.run_files import read_rollouts
     from nemo_aligner.monitoring.report.scores import changes_in_words
     from nemo_aligner.monitoring.report.validation_loss import losses_in_words, read_losses
@@ -463,7 +468,7 @@ def report(
         *best_in_words(run, heldout, num_sft),
         *losses_in_words(read_losses(run / "rollouts")),
         *labels_in_words(verdict.before_and_after(scores)),
-        *verdict.no_gain(scores),
+        *verdict_in_words(run, heldout),
         *worse_when_finished(run, heldout),
         *verdict.collapse_of_run(heldout),
         f"report     {page}",

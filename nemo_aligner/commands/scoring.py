@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import shlex
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
@@ -16,16 +17,17 @@ import pandas as pd
 
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.common import migration
+from nemo_aligner.common.coverage import check_coverage
 from nemo_aligner.common.log import log, note
 from nemo_aligner.common.terminal import show
 from nemo_aligner.common.words import counted
 from nemo_aligner.data.nlp.own_rows import record_of_line
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.rollout_file import read_response
-from nemo_aligner.data.rollout import PART_PREFIX
+from nemo_aligner.data.reward_parts import PART_PREFIX, parts_in
 from nemo_aligner.errors import ConfigError, RewardError
 from nemo_aligner.monitoring.report.scores import by_prompt, with_error
-from nemo_aligner.offline.failures import SCORING_FAILED, check_coverage, report_failures
+from nemo_aligner.offline.failures import SCORING_FAILED, report_failures
 from nemo_aligner.offline.job_folder import JobFolder
 from nemo_aligner.offline.job_rules import JobRules, without_unlabelled
 from nemo_aligner.offline.rescoring import FileCheck, scored
@@ -51,7 +53,11 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
 
     If a reward fails, the next call continues after the responses that were scored. If it fails on single
     responses, the file is written, and the next call scores only those.
+
+    Raises:
+        ConfigError: if the file has rewards that it would lose, unless `output` names the file itself.
     """
+    may_replace_rewards = output is not None
     output = None if output is None or output.resolve() == path.resolve() else output
     target, write = output or path, rewriter(path, output)
     saved = target.with_name(f".rewards-{target.name}")
@@ -79,6 +85,8 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             if running.labels:
                 show(labels_line(running.labels, form))
             warn_of_labels(running.labels, rewards.sources.values(), str(path), form, _record_of_response)
+            if not may_replace_rewards and not _is_continued(saved, environment, file, form):
+                survey.check_has_no_rewards(environment.columns)
             for line in environment.in_words():
                 show(line)
             with owner.working(rules, running):
@@ -130,6 +138,11 @@ def _journal(path: Path, environment: SavedEnvironmentReward, file: ResponseFile
     return earlier if has_scores else Journal(path, _identity(environment, file.records.fingerprint, form))
 
 
+def _is_continued(path: Path, environment: SavedEnvironmentReward, file: ResponseFile, form: RecordForm) -> bool:
+    """Return whether an earlier call has saved scores of this file by this reward, as it does for a retry."""
+    return next(_journal(path, environment, file, form).read(), None) is not None
+
+
 def _identity(environment: SavedEnvironmentReward, fingerprint: list[list[int]], form: RecordForm) -> tuple:
     """Return what saved scores depend on."""
     parts = environment.identity, fingerprint, form, form.chat_template_kwargs
@@ -152,6 +165,7 @@ class _Survey:
         self._file, self.check, self._is_vote, self.num_null = file, check, is_vote, 0
         self._prompts: list[int | None] = []  # a hash for each row that has a response
         self._has_reward = bytearray()  # for each row, whether the file has a reward for it
+        self._reward_columns: set[str] = set()  # that have a value in some row
         self._is_sampled, self._has_details, self._has_our_details = True, False, False
 
     def records(self) -> Iterator[tuple[str, dict]]:
@@ -161,6 +175,7 @@ class _Survey:
             is_null = row.response["response"] is None
             self.num_null += is_null
             self._has_reward.append(row.fields.get("reward") not in (None, ""))
+            self._reward_columns.update(key for key, value in parts_in(row.fields).items() if value is not None)
             self._prompts.append(None if is_null else int.from_bytes(text_digest(row.conversation)[:6], "big"))
             self._is_sampled &= record_of_line(row.fields) is not None
             self._has_details |= "details" in row.fields
@@ -178,6 +193,17 @@ class _Survey:
         prompts = self._prompts[: len(has_failed)]
         reopened = set(itertools.compress(prompts, has_failed))
         return bytes(prompt in reopened for prompt in prompts)
+
+    def check_has_no_rewards(self, columns: list[str]) -> None:
+        """Raise ConfigError if the file has values in `reward`, or in another of the `columns` that will be written."""
+        lost = ["reward"] if any(self._has_reward) else sorted(self._reward_columns.intersection(columns) - {COLUMN})
+        if lost:
+            path = Path(self._file.records.source)
+            new, same = (shlex.quote(str(name)) for name in (path.with_stem(f"{path.stem}_scored"), path))
+            raise ConfigError(
+                f"{path} already has values in `{lost[0]}`; give --output {new} to keep them, or --output {same} to "
+                "replace them"
+            )
 
     def check_keeps_rewards(self, journal: Journal) -> None:
         """Raise RewardError if scoring has failed on rows whose earlier rewards a rewritten file would lose."""

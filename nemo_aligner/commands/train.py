@@ -1,7 +1,6 @@
 """`megatron-rs train`, once its first checks have passed: resolves the settings, trains and exports."""
 
 import contextlib
-import math
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
@@ -21,9 +20,10 @@ from nemo_aligner.commands.interruptions import ending_command
 from nemo_aligner.commands.resolver.learning_rate import rate_in_words
 from nemo_aligner.commands.resolver.model_class import model_class_of
 from nemo_aligner.commands.resolver.resolve import Resolution, resolve
-from nemo_aligner.commands.resolver.stored_run import StoredRun, changes_scores, check_same_model, inputs_of
+from nemo_aligner.commands.resolver.stored_run import Comparison, StoredRun
 from nemo_aligner.commands.resolver.train_request import TrainRequest
 from nemo_aligner.commands.subclasses import Subclasses
+from nemo_aligner.common.command_advice import advised_command
 from nemo_aligner.common.log import log
 from nemo_aligner.common.precision import PRECISION, is_bf16
 from nemo_aligner.common.settings import value_at
@@ -45,6 +45,7 @@ from nemo_aligner.errors import PAUSED, CommandFailed, ConfigError
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.models.settings import has_adapters
+from nemo_aligner.monitoring.report.result import prefers_best, verdict_of
 from nemo_aligner.run.loading.model_cache import remember_export
 from nemo_aligner.run.loading.model_scale import rms_of_model
 from nemo_aligner.run.loading.pretrained import archive_for_run
@@ -63,27 +64,25 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     Exits with `PAUSED` if steps remain.
     """
     show_only_notes()
-    if is_first_process():
-        check_same_model(request)  # before another one is converted
     archive = archive_for_run(request.model, folder.folder, request.options)
     with waiting("choosing the settings"):
-        resolution = resolve(request, load_checkpoint_model_config(str(archive)), rms_of_model(archive))
+        model_config = load_checkpoint_model_config(str(archive))
+        resolution = resolve(request, model_config, rms_of_model(archive))
     draft, config, settings = resolution.draft, resolution.config_for(archive), resolution.draft.settings
     if has_adapters(settings.model):
         _check_base(folder, archive, request.model)
-    stored = StoredRun(folder.folder, resolution.state, config)
+    stored = StoredRun(folder.folder, resolution.state, draft, model_config)
     model_class = model_class_of(subclasses.model)
-    inputs, has_other_scores = dict[str, object](), False
+    comparison = Comparison()
     if is_first_process():
-        earlier_inputs = folder.earlier_inputs()
-        inputs = inputs_of(request, draft, user_code, model_class, earlier_inputs)
         check_responses(request, draft, archive)
-        stored.check(request, writes_output=lambda: not folder.is_exported())
-        has_other_scores = changes_scores(stored.check_inputs(earlier_inputs, inputs), request)
+        comparison = stored.compare(request, user_code, model_class, writes_output=lambda: not folder.is_exported())
+        for line in comparison.lines():
+            show(line)
         if folder.output is not None and (parts := folder.export_options.prompt_parts) != "all":
             warn_of_removal(folder.output, prompt_to_add(config.model, parts))
     wants_best = settings.exp_manager.checkpoint_callback_params.save_best_model
-    if not stored.has_work_left and is_current(folder.archive, wants_best or stored.validations().is_last_worse()):
+    if not stored.has_work_left and is_current(folder.archive, wants_best or prefers_best(stored.validations())):
         trained = load_checkpoint_model_config(str(folder.archive))
         if (prompt := prompt_to_add(trained, folder.export_options.prompt_parts)) is not None and is_folder_output(
             folder.output
@@ -94,18 +93,18 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
         folder.weights_saved(stored.step)
         stored.tell_finished(folder.archive, is_exported=folder.output is not None)
         mention_usage(trained, folder.export_options.prompt_parts)
-        _hand_over(folder, stored, draft, archive)
+        _hand_over(folder, draft, archive)
         return
     check_can_export(config, folder.output)
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
         _check_replacement(folder.archive, stored, settings)
-    start = _Start(folder, stored, resolution, inputs)
-    start.has_other_scores = has_other_scores
+    start = _Start(folder, stored, resolution, comparison.inputs)
+    start.has_other_scores = comparison.has_other_scores
     start.trainer_class, start.model_class = subclasses.trainer, model_class.value
     torch.multiprocessing.set_start_method("spawn", force=True)
     with ending_command(), exit_on_config_error():
         if run(config, user_code, start):
-            _hand_over(folder, stored, draft, archive)
+            _hand_over(folder, draft, archive)
         elif is_first_process():
             unwritten = "" if folder.output is None else f"; {folder.output} is written when the run has finished"
             show(f"paused     steps remain{unwritten}")
@@ -121,6 +120,8 @@ class _Start(Supervisor):
     resolution: Resolution
     inputs: dict[str, object]
     prefers_best = True
+    has_same_files = True
+    may_skip_long_prompts = False
 
     @property
     def output(self) -> Path | None:
@@ -184,7 +185,7 @@ def _check_base(folder: RunFolder, base: Path, model: str) -> None:
         )
 
 
-def _hand_over(folder: RunFolder, stored: StoredRun, draft: Draft, base: Path) -> None:
+def _hand_over(folder: RunFolder, draft: Draft, base: Path) -> None:
     """Write `--output`, on global rank 0.
 
     Raises:
@@ -192,12 +193,14 @@ def _hand_over(folder: RunFolder, stored: StoredRun, draft: Draft, base: Path) -
     """
     if not is_first_process():
         return
-    if harm := stored.validations(math.inf).harm_in_words():
-        raise CommandFailed(
-            f"training made the model worse: {harm}. Nothing is exported, and {folder.archive} has the model; check "
-            "the data and the reward, or lower the learning rate, in another --run"
-        )
     settings = draft.settings
+    verdict = verdict_of(folder.folder)
+    if verdict is not None and verdict.is_worse:
+        command = advised_command("convert", folder.archive, folder.output or Path(f"{folder.folder}_model"))
+        raise CommandFailed(
+            f"{verdict.in_words(settings.model.rs.sft_steps)}, so nothing is exported. Check the data and the reward, "
+            f"or lower the learning rate, in another --run. To export this model anyway: {command}"
+        )
     given = ("bf16" if is_bf16(settings.trainer.precision) else "32") if draft.is_given(PRECISION) else None
     safe = f"the trained model is in {folder.archive}"
     advice = "the same command or `megatron-rs convert` exports it"

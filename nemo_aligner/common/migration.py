@@ -18,6 +18,7 @@ from typing import Any
 from nemo_aligner.common.log import note, note_once, warn_once
 from nemo_aligner.common.stored_files import (
     FORMAT_KEY,
+    INPUTS_FORMAT,
     SETTINGS_FORMAT,
     check_format,
     read_numbered_record,
@@ -39,6 +40,7 @@ _BEFORE_THEIR_KEYS = {
     "model.rs.rounding": "nearest",
     "model.rs.sft_batch_size": None,
 }
+_BEFORE_WHOLE_SFT = {"model.data.drop_last": True, "model.data.assistant_turns": "last"}  # up to 0.15.0
 # Up to 0.14.0, these modules stood at the top of the package.
 _NEW_PARENTS = {
     "checkpoint": "hf_weights",
@@ -73,6 +75,7 @@ def upgraded_settings(stored: Mapping[str, Any], checkpoint: Path) -> dict[str, 
     """
     settings = dict(stored)
     check_format(number := settings.pop(FORMAT_KEY, 0), SETTINGS_FORMAT, checkpoint)
+    settings = _BEFORE_WHOLE_SFT | settings
     if number == SETTINGS_FORMAT:
         return settings
     implicit: dict[str, object] = {**_BEFORE_THEIR_KEYS}
@@ -193,10 +196,33 @@ def settings_of_run(own: Path, copy: Path) -> Path:
     return own if own.exists() else copy
 
 
-def upgraded_inputs(stored: Mapping[str, object]) -> dict[str, object]:
-    """Return the identifiers of a run's code and data, with the graders whose versions it has not recorded."""
+def upgraded_inputs(stored: Mapping[str, Any], number: int, files: Mapping[str, str]) -> dict[str, Any]:
+    """Return a record of a run's code and data with today's keys. Up to the format `number` 1, they were phrases.
+
+    Graders whose versions the run has not recorded are added.
+
+    Args:
+        files: the paths of the run's data files, by today's keys.
+    """
+    if number == INPUTS_FORMAT:
+        return dict(stored)
+    upgraded = {key: stored[f"the file {path}"] for key, path in files.items() if f"the file {path}" in stored}
+    for phrase, value in stored.items():
+        if phrase == "revisions":
+            upgraded[phrase] = {_key_of_code(name): revisions for name, revisions in value.items()}
+        elif not phrase.startswith("the file "):
+            upgraded[_key_of_code(phrase)] = value
     with_other_verdicts = ("math", "exact_match", "label", "multiple_choice", "majority_vote", "python_tests")
-    return {**{f"the code of {grader}": "before 0.12.0" for grader in with_other_verdicts}, **stored}
+    return {f"reward.{grader}": "before 0.12.0" for grader in with_other_verdicts} | upgraded
+
+
+def _key_of_code(phrase: str) -> str:
+    fixed = {
+        "the code of the tools": "tools",
+        "the model class": "model_class",
+        "the code of the environment's get_reward": "reward.environment",
+    }
+    return fixed.get(phrase) or f"reward.{phrase.removeprefix('the code of ')}"
 
 
 def converted_model(model: str | Path, folder: Path) -> Path | None:

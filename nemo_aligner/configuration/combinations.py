@@ -56,12 +56,14 @@ def _check_majority_vote(run: RunSettings) -> None:
 def _check_responses(model: DictConfig, run: RunSettings) -> None:
     by_loss = "model.data.validation_impl=rollouts", run.model.data.validation_impl == "rollouts"
     is_token_mean, stop_at = run.model.rs.loss_normalization == "global_batch", run.trainer.rs.stop_at_reward
+    is_sft = model.data.data_impl == "rollouts"
     check_needs(
-        (*by_loss, "model.data.data_impl=rollouts", model.data.data_impl == "rollouts"),
+        (*by_loss, "model.data.data_impl=rollouts", is_sft),
+        ("model.data.drop_last=False", not run.model.data.drop_last, "model.data.data_impl=rollouts", is_sft),
         (*by_loss, "model.rs.loss_normalization=global_batch", is_token_mean),
         (f"trainer.rs.stop_at_reward={stop_at}", stop_at is not None, "a --reward to validate with", not by_loss[1]),
     )
-    if model.data.data_impl != "rollouts":
+    if not is_sft:
         return
     if run.model.data.every_turn:
         raise ConfigError(

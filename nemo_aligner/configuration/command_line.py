@@ -46,7 +46,7 @@ def in_hydras_words(arguments: list[str]) -> list[str]:
     """The command line with `--profile`, `--profile=<steps>` and `--profile <steps>` replaced by a Hydra override.
 
     A word or number after `--profile` can only be its value: overrides have a `=` or a `~`, flags a `-`. Sections with
-    names of the user's own need no `+`.
+    names of the user's own need no `+`, and the commas of a `splits_string` need no quotes.
     """
     joined = []
     for argument in arguments:
@@ -57,6 +57,7 @@ def in_hydras_words(arguments: list[str]) -> list[str]:
     spelt_out = ["--profile=true" if argument == "--profile" else argument for argument in joined]
     overrides = [re.sub("^--profile=", "++trainer.rs.profile=", argument) for argument in spelt_out]
     overrides = [re.sub(rf"^(?=({OF_THE_USER})\.)", "++", override) for override in overrides]
+    overrides = [re.sub(r"^(\+*model\.data\.splits_string=)([\d., ]+)$", r"\1'\2'", override) for override in overrides]
     return [re.sub(r"^\+*(model\.data\.columns\.[^=]+)=(.*)", _column, override, flags=re.S) for override in overrides]
 
 

@@ -7,10 +7,11 @@ from omegaconf import DictConfig, OmegaConf
 
 from nemo_aligner.checkpoint.archive import KEY
 from nemo_aligner.configuration.config_checks import check_rs_config
-from nemo_aligner.configuration.continuing import draft_of_script, resume
+from nemo_aligner.configuration.continuing import checkpoint_to_resume, draft_of_script, resume
 from nemo_aligner.configuration.interpolations import resolve_interpolations
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.configuration.settings import RunSettings
+from nemo_aligner.configuration.shared_choices import for_script
 from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
@@ -68,7 +69,10 @@ def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     This applies the settings of a resumed run and resolves interpolations. It is for a script that has merged the
     model's config into `cfg` itself and goes on using `cfg`.
     """
-    resume(draft_of_script(cfg))
+    draft = draft_of_script(cfg)
+    if checkpoint_to_resume(cfg) is None:
+        draft.choose(for_script(draft))
+    resume(draft)
     lower_rate_to_hold(cfg.model.optim)
     resolve_interpolations(cfg)
     read_escapes(cfg, "model.rs.sampling_params.end_strings")

@@ -227,7 +227,7 @@ def _check_data(model: DictConfig) -> None:
         )
     try:
         counts = check_prompt_files(data)
-        num_prompts, num_val_prompts = count_split_prompts(data, model.seed)
+        num_prompts, num_val_prompts = count_split_prompts(data)
         if num_val_prompts == 0:
             raise ValueError(
                 f"model.data.splits_string={data.splits_string} leaves none of the {sum(counts.values())} prompts "
@@ -235,4 +235,5 @@ def _check_data(model: DictConfig) -> None:
             )
     except (ValueError, AssertionError, NotImplementedError, RuntimeError, OSError) as error:
         raise ConfigError(str(error)) from error
-    check_num_prompts(num_prompts, num_per_step)
+    if data.get("drop_last", True):
+        check_num_prompts(num_prompts, num_per_step)

@@ -152,7 +152,8 @@ class Flags:
     )
     assistant_turns: Literal["last", "all"] | None = flag(
         None, "Data",
-        "Assistant turns that --rollouts trains on: those after the last user message, or all (default: last)",
+        "Assistant turns that --rollouts trains on: those after the last user message, or all (default: all for "
+        "files without rewards, otherwise last)",
         key="model.data.assistant_turns", metavar="last|all",
     )
     response_format: str | None = flag(
@@ -214,8 +215,8 @@ class Flags:
     )
     min_reward: str | None = flag(
         None, "Reward",
-        "Acceptance threshold: the lowest reward to keep, or with NAME= that of one of several rewards (default: 1 "
-        "with --keep or a built-in grader)",
+        "Acceptance threshold: the lowest reward to keep. Several rewards need NAME=VALUE for one of them, or `none` "
+        "to rank by their sum (default: 1 with --keep or a built-in grader; otherwise the lowest reward fails)",
         commands=("train", "generate"), metavar="[NAME=]VALUE",
     )
 

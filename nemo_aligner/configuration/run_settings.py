@@ -32,15 +32,16 @@ TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
     "data.chat_template_kwargs", "data.labels", "data.response_format", "data.every_turn", "peft.peft_scheme",
-    "data.skip_validation_prompts", "data.added_prompt", "data.first_choice",
+    "data.skip_validation_prompts", "data.added_prompt", "data.first_choice", "data.drop_last",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.
 UNTRACKED_KEYS = {f"model.optim.{key}" for key in DISTRIBUTED_OPTIMIZER_KEYS if key != "grad_sync_dtype"}
 _ENVIRONMENT = "model.rs.environment"
 _REWARD_WEIGHT = f"{_ENVIRONMENT}.reward_weight"
-_OF_REWARD = re.compile(
-    r"model\.data\.(response_format|columns\.answer|first_choice)|model\.rs\.reward.*\.(kwargs\..*|weight|target)"
+_OF_SCORES = re.compile(
+    r"model\.data\.(response_format|columns\.answer|first_choice|held_out|splits_string)"
+    r"|model\.rs\.reward.*\.(kwargs\..*|weight|target)"
 )
 _GRADER_LIMITS = (".token_budget", ".num_requests", ".num_processes", ".key_variable")  # they change no score
 ADD_REWARD = f"{_ENVIRONMENT}.add_reward"
@@ -93,10 +94,16 @@ def tracked_settings(model_cfg: DictConfig, pretrained: str | None, num_prompts:
     return hidden({key: value for key, value in settings.items() if ".remote_rm." not in key})
 
 
-def has_same_data(stored: dict, model_cfg: DictConfig) -> bool:
-    """Whether a run that resumes with the `stored` settings takes its prompts from the same files, split alike."""
+def has_same_data(stored: dict, model_cfg: DictConfig, has_same_files: bool = False) -> bool:
+    """Whether a run that resumes with the `stored` settings takes its prompts from the same files, split alike.
+
+    Args:
+        has_same_files: the caller has recognized the files by their content, so their paths do not matter.
+    """
     own = tracked_settings(model_cfg, None, 0)
-    keys = ("model.data.data_prefix", "model.data.splits_string", "model.data.held_out")
+    keys: tuple[str, ...] = ("model.data.splits_string", "model.data.held_out")
+    if not has_same_files:
+        keys += ("model.data.data_prefix",)
     has_same_rows = bool(stored.get("model.data.every_turn")) == bool(own.get("model.data.every_turn"))
     return has_same_rows and all(stored.get(key) == own.get(key) for key in {**stored, **own} if key.startswith(keys))
 
@@ -186,6 +193,6 @@ def check_resumed(state: dict, own: dict, ckpt_path: str | Path) -> None:
 
 
 def has_other_reward(stored: dict, own: dict) -> bool:
-    """Return whether this run's settings give a response another reward than a checkpoint's `stored` settings did."""
+    """Return whether this run's settings give other rewards or validation prompts than a checkpoint's `stored`."""
     changed = (key for key in changed_settings(stored, own) if not key.endswith(_GRADER_LIMITS))
-    return any(is_rule(key) or key == _REWARD_WEIGHT or _OF_REWARD.fullmatch(key) for key in changed)
+    return any(is_rule(key) or key == _REWARD_WEIGHT or _OF_SCORES.fullmatch(key) for key in changed)

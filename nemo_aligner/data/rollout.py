@@ -17,9 +17,9 @@ import torch
 from nemo_aligner.common.tensors import batch_pad_to_fixed_len
 from nemo_aligner.data.chat.completion import Completion
 from nemo_aligner.data.chat.response_format import SCHEMA_ERROR
+from nemo_aligner.data.reward_parts import PART_PREFIX
 
 NO_TOKENS = torch.empty(0, dtype=torch.int64)  # of prompts and responses that exist only as text
-PART_PREFIX = "reward_"  # of the columns with the parts of a weighted sum
 DETAIL_PREFIX = "reward/"  # of those with the numbers that a reward returned beside the score
 
 
@@ -220,7 +220,8 @@ class Rollout:
         has_content = not self.is_empty if self.is_end else self.prompt.is_open_ended
         is_usable = has_content and (self.episode is None or self.episode.is_well_formed)
         is_usable = is_usable and SCHEMA_ERROR not in self.details
-        return is_usable and not self.prompt.is_stand_in and (self.reward is None or self.is_judged)
+        is_filler = self.prompt.is_stand_in or self.prompt.is_padding
+        return is_usable and not is_filler and (self.reward is None or self.is_judged)
 
     @property
     def is_in_loss(self) -> bool:

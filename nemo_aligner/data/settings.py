@@ -48,6 +48,11 @@ class DataSettings(OpenSection):
         examples=["${model.encoder_seq_length}"], description="maximum tokens of prompt and response together"
     )
     in_order: bool | None = Field(None, description="train in file order instead of shuffling, as for a curriculum")
+    drop_last: bool = Field(
+        True,
+        description="leave out the rows of an epoch that fill no whole step. SFT (data_impl=rollouts) chooses false, "
+        "and trains on them in a smaller step",
+    )
     columns: dict[str, str] | None = Field(
         None, description="dataset column mapping, such as {messages: question, answer: solution}"
     )
@@ -98,7 +103,8 @@ class DataSettings(OpenSection):
     )
     assistant_turns: Literal["last", "all"] = Field(
         "last",
-        description="which turns of a conversation --rollouts trains on; last: those after the last user message",
+        description="which turns of a conversation --rollouts trains on; last: those after the last user message. "
+        "SFT chooses all for files without rewards",
     )
     every_turn: bool = Field(
         False, description="make a prompt of every assistant turn in a prompt file, with the turns before it as context"

@@ -1,66 +1,11 @@
 """Tracks a run's validation results, to warn when the model gets worse and to decide on early stopping."""
 
-import math
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Self
-
-import pandas as pd
 import torch
 
 from nemo_aligner.common.flag_names import assigned
 from nemo_aligner.common.words import step_name
-from nemo_aligner.monitoring.report.best_step import difference
-from nemo_aligner.monitoring.report.scores import SURE, problems_of
-from nemo_aligner.monitoring.report.validation_loss import read_losses
+from nemo_aligner.monitoring.report.validations import Validation, best_of, has_fallen, logged_validations
 from nemo_aligner.monitoring.rollout_log import RolloutLog
-
-_COLUMNS = ["prompt", "problem", "reward"]
-_LOSS_TOLERANCE = 0.02  # relative; a validation loss is logged without a standard error
-
-
-@dataclass(frozen=True)
-class Validation:
-    """The result of one validation of the model after `step` steps.
-
-    Attributes:
-        rollouts: a table with the columns `prompt`, `problem` and `reward`.
-        finished: the share of the responses that were not truncated.
-        entropy: the policy's entropy, in nats per token; NaN if it is not known.
-        is_loss: whether the reward is a negated validation loss; see `of_loss`.
-    """
-
-    step: int
-    rollouts: pd.DataFrame
-    finished: float
-    entropy: float = math.nan
-    is_loss: bool = False
-
-    @classmethod
-    def of(cls, step: int, table: pd.DataFrame) -> Self:
-        """Build a validation from its table of rollouts, which comes from `rollout_table`."""
-        entropy = -table.logprob.sum(min_count=1) / table.response_length.sum()
-        return cls(step, table.filter(_COLUMNS), table.finished.mean(), entropy)
-
-    @classmethod
-    def of_loss(cls, step: int, loss: float) -> Self:
-        """Build a validation for SFT without a reward, in which the negated loss is the reward that ranks steps."""
-        return cls(step, pd.DataFrame({"prompt": [0], "problem": [0], "reward": [-loss]}), finished=1.0, is_loss=True)
-
-    @property
-    def reward(self) -> float:
-        return self.rollouts.reward.mean()
-
-
-def logged_validations(rollouts: pd.DataFrame, folder: Path) -> list[Validation]:
-    """Return a run's logged validations, one for each validated step.
-
-    `rollouts` is the validation log, from `read_rollouts`. If it is empty, the validation losses are read from the log
-    folder `folder` instead.
-    """
-    if rollouts.empty:
-        return [Validation.of_loss(step, loss) for step, loss in read_losses(folder).items()]
-    return [Validation(step, of.filter(_COLUMNS), of.finished.mean()) for step, of in rollouts.groupby("step")]
 
 
 class HeldOutWatch:
@@ -102,17 +47,16 @@ class HeldOutWatch:
             lr: the learning rate.
             loses_truncated: many training responses were discarded because they were truncated.
         """
-        fall = self._add(validation)
-        if fall is not None:
-            best, change, error = fall
+        best = self._add(validation)
+        if best is not None:
             cause = _likely_cause(best, validation, num_passes, lr)
             if loses_truncated and best.finished < 0.75:
                 cause = (
                     f"the length limit, as {1 - best.finished:.0%} of the responses were truncated and not trained on"
                 )
             return (
-                f"the model has become worse since {step_name(best.step, self._num_sft_steps)}: reward {change:+.3f} "
-                f"± {error:.3f} for the same validation prompts; likely cause: {cause}"
+                f"the model has become worse since {step_name(best.step, self._num_sft_steps)}: "
+                f"{validation.change_in_words(best)} for the same validation prompts; likely cause: {cause}"
             )
         return None
 
@@ -124,7 +68,7 @@ class HeldOutWatch:
         """
         if not self.validations:
             return None
-        best, last = self._best(), self.validations[-1]
+        best, last = best_of(self.validations), self.validations[-1]
         if self._stop_at_reward is not None and last.reward >= self._stop_at_reward:
             return f"the validation reward has reached trainer.rs.stop_at_reward={self._stop_at_reward:g}"
         num_since = len(self.validations) - 1 - self.validations.index(best)
@@ -133,55 +77,18 @@ class HeldOutWatch:
             return f"no validation since {since} was better (trainer.rs.patience={self._patience})"
         return None
 
-    def is_last_worse(self) -> bool:
-        """Return whether the last model is measurably worse than the best trained one."""
-        trained = [each for each in self.validations if each.step > 0]
-        return bool(trained) and _is_worse(trained[-1], max(trained, key=_rank))
+    def _add(self, validation: Validation) -> Validation | None:
+        """Record a validation, and return the best earlier one if the new one is measurably worse than that.
 
-    def harm_in_words(self) -> str | None:
-        """Return a phrase if even the best trained model is measurably worse than the start; otherwise None."""
-        if len(self.validations) < 2 or self.validations[0].step > 0:
-            return None
-        start, best = self.validations[0], max(self.validations[1:], key=_rank)
-        name, sign = ("loss", -1) if start.is_loss else ("reward", 1)
-        change = f"{sign * start.reward:.3f} to {sign * best.reward:.3f}"
-        return f"the validation {name} went from {change} at the best step" if _is_worse(best, start) else None
-
-    def _best(self) -> Validation:
-        """Return the validation with the highest reward, or the earliest one in a tie."""
-        return max(self.validations, key=_rank)
-
-    def _add(self, validation: Validation) -> tuple[Validation, float, float] | None:
-        """Record a validation, and return a comparison with the best earlier one if the new one is significantly worse.
-
-        The result is the best validation, the change in reward since then, and the standard error of that change. The
-        result is None if there is no such drop, or if a drop was already returned since the best validation.
+        The result is None if there is no such drop, or if a drop was already returned since the best validation.
         """
-        best = self._best() if self.validations else validation
         self.validations.append(validation)
-        change, error = difference(best.rollouts, validation.rollouts)
-        self._has_fallen &= validation.reward <= best.reward
-        if self._has_fallen or not change < -SURE * error:
+        best = best_of(self.validations)
+        self._has_fallen &= best is not validation
+        if self._has_fallen or not has_fallen(self.validations, best):
             return None
         self._has_fallen = True
-        return best, change, error
-
-
-def _rank(validation: Validation) -> float:
-    return -math.inf if math.isnan(validation.reward) else validation.reward
-
-
-def _is_worse(later: Validation, earlier: Validation) -> bool:
-    change, error = difference(earlier.rollouts, later.rollouts)
-    if earlier.is_loss:
-        return bool(change < -_LOSS_TOLERANCE * abs(earlier.reward))
-    if not change < -SURE * error:
-        return False
-    from scipy import special  # here, as most runs never get this far
-
-    # The standard error of a few prompts is itself uncertain, and this verdict withholds a model.
-    num_prompts = problems_of(earlier.rollouts, later.rollouts).nunique()
-    return bool(change < -special.stdtrit(max(1, num_prompts - 1), special.ndtr(SURE)) * error)
+        return best
 
 
 def _likely_cause(best: Validation, now: Validation, num_passes: float, lr: float) -> str:

@@ -19,15 +19,16 @@ from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.monitoring.distance import StartingPoint
 from nemo_aligner.monitoring.example_watch import ExampleWatch
 from nemo_aligner.monitoring.health import HealthWatch
-from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
+from nemo_aligner.monitoring.held_out_watch import HeldOutWatch
 from nemo_aligner.monitoring.label_watch import LabelWatch
 from nemo_aligner.monitoring.measurement import Measurement, SampledStep
 from nemo_aligner.monitoring.report import validation_loss
 from nemo_aligner.monitoring.report.background import BackgroundPage
 from nemo_aligner.monitoring.report.run_files import VALIDATIONS, WARNINGS
+from nemo_aligner.monitoring.report.validations import Validation
 from nemo_aligner.monitoring.rollout_log import TRAINED_ON, RolloutLog
 from nemo_aligner.monitoring.run_progress import RunProgress
-from nemo_aligner.monitoring.selection_watch import TRUNCATED, SelectionWatch
+from nemo_aligner.monitoring.selection_watch import TRUNCATED, ReferenceScorer, SelectionWatch
 from nemo_aligner.monitoring.step_clock import StepClock
 from nemo_aligner.monitoring.step_profile import StepProfile
 from nemo_aligner.monitoring.step_report import StepReport
@@ -61,6 +62,7 @@ class Monitor:
         inference: context manager in which `loss` may be called.
         loss: returns the forward-only loss of rollouts that are replicated on all ranks.
         num_sft_steps: the steps of the SFT warm-up, which messages count separately from the other steps.
+        score_references: see `SelectionWatch`.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class Monitor:
         inference: Callable[[], contextlib.AbstractContextManager],
         loss: Callable[[list[Rollout]], float],
         num_sft_steps: int,
+        score_references: ReferenceScorer,
     ):
         self._model, self._logger, self._timer, self._loop = model, logger, timer, loop
         self._inference, self._loss, self._num_sft_steps = inference, loss, num_sft_steps
@@ -92,9 +95,7 @@ class Monitor:
         self.page = BackgroundPage(log_dir if is_first and loop.report else None)
         self.progress = RunProgress(num_sft_steps, is_shown=is_first)
         self.health = HealthWatch(has_tools, num_sft_steps)
-        self.selection = SelectionWatch(
-            self._acceptance, has_tools, selection.at_random, num_sft_steps, selection.skip_unsolved
-        )
+        self.selection = SelectionWatch(self._acceptance, selection, has_tools, num_sft_steps, score_references)
         self.labels = LabelWatch(labels, self.rollout_log.reward_columns, num_sft_steps)
         self.example = ExampleWatch(model.tokenizer, folder)
         self.held_out = HeldOutWatch(loop.stop_at_reward, loop.patience, num_sft_steps)

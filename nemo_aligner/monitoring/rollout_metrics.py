@@ -9,7 +9,8 @@ import pandas as pd
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.data.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
+from nemo_aligner.data.reward_parts import PART_PREFIX
+from nemo_aligner.data.rollout import DETAIL_PREFIX, Rollout
 from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks, rebalance_nd_tensor
 from nemo_aligner.distributed.workers.failure import Failure
 from nemo_aligner.monitoring.report.run_files import problem_id

@@ -1,7 +1,6 @@
 """Warns when a step trains on nothing, with the cause, and when it trains on wrong answers."""
 
-import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import pandas as pd
@@ -10,15 +9,20 @@ from nemo_aligner.common.log import log, note
 from nemo_aligner.common.words import step_name
 from nemo_aligner.data.chat.reasoning import SFT_ENDS_REASONING
 from nemo_aligner.data.chat.response_format import SCHEMA_ERROR, SCHEMA_VALID
-from nemo_aligner.data.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
+from nemo_aligner.data.reward_parts import PART_PREFIX
+from nemo_aligner.data.rollout import DETAIL_PREFIX, Rollout
+from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.monitoring.health import truncation_remedy
 from nemo_aligner.rewards.failed_grades import FailedGrades
+from nemo_aligner.sampling.failure import passing_threshold
 from nemo_aligner.sampling.selection import Acceptance
+from nemo_aligner.sampling.settings import SelectionSettings
 
 NOTHING_TRAINED = "trained on nothing"
 TRUNCATED = "truncated"
 _IS_VALID = DETAIL_PREFIX + SCHEMA_VALID  # a column only with a response format
-_STEPS_ON_LOWEST = 4  # in a row
+
+ReferenceScorer = Callable[[Sequence[Rollout]], list[Rollout] | None]
 
 
 class SelectionWatch:
@@ -26,9 +30,8 @@ class SelectionWatch:
 
     Args:
         has_tools: whether rollouts are episodes.
-        selects_at_random: the run is a control experiment, which is meant to train on wrong answers.
-        skips_unsolved: the selection skips unsolved prompts. A step then trains on wrong answers only if it has no
-            better ones, which lets a run start from a reward of 0.
+        score_references: returns the scored reference answers to the prompts of some rollouts, or None if SFT cannot
+            learn them. Collective over the job.
 
     Attributes:
         cause: why the last step trained on nothing, with the remedy; None if it trained.
@@ -38,15 +41,18 @@ class SelectionWatch:
     def __init__(
         self,
         acceptance: Acceptance | None,
-        has_tools: bool = False,
-        selects_at_random: bool = False,
-        num_sft_steps: int = 0,
-        skips_unsolved: bool = False,
+        selection: SelectionSettings,
+        has_tools: bool,
+        num_sft_steps: int,
+        score_references: ReferenceScorer,
     ):
-        self._acceptance, self._has_tools, self._num_sft_steps = acceptance, has_tools, num_sft_steps
-        self._watches_lowest = self._may_warn_of_lowest = acceptance is None and not selects_at_random
-        self._may_warn_of_wrong = self._may_warn_of_lowest and not skips_unsolved
-        self._lowest, self._highest, self._num_steps_on_lowest = math.inf, -math.inf, 0
+        self._acceptance = acceptance
+        self._has_tools = has_tools
+        self._num_sft_steps = num_sft_steps
+        self._score_references = score_references
+        self._cause_of_no_success: tuple[str, str] | None = None  # kept, as a reward's calls may be paid for
+        # A control experiment is meant to train on failures.
+        self._may_warn_of_failures = acceptance is None and not (selection.skip_failed or selection.at_random)
         self._said: set[str] = set()
         self.cause: str | None = None
         self.kind: str | None = None
@@ -66,10 +72,8 @@ class SelectionWatch:
         if source != "file":
             self._look_for_failed_grades(name, rollouts)
         if len(trained):
-            if self._may_warn_of_wrong and source != "answers":
-                self._look_for_wrong_answers(name, table, trained)
-            if self._watches_lowest and source == "model":
-                self._look_for_lowest_reward(name, table, trained, _caveat(rollouts))
+            if self._may_warn_of_failures and source != "answers":
+                self._look_for_failures(name, table, trained)
         elif len(table):
             self.kind, self.cause = self._cause(table, rollouts, source)
             if self.kind not in self._said:
@@ -95,46 +99,16 @@ class SelectionWatch:
                 else:
                     log.warning(f"in {step}, {warning} (shown once)")
 
-    def _look_for_wrong_answers(self, step: str, table: pd.DataFrame, trained: pd.DataFrame) -> None:
-        parts = [name for name in table if name.startswith(PART_PREFIX)]
-        for column in parts or ["reward"]:
-            count = int((trained[column] == 0).sum())
-            rewards = table[column].dropna()
-            is_binary = rewards.isin((0, 1)).all()
-            # A part with partial credit, such as a length penalty, is often 0 in a good response.
-            if count and (is_binary or (not parts and rewards.between(0, 1).all())):
-                self._may_warn_of_wrong = self._may_warn_of_lowest = False
-                name = column.removeprefix(PART_PREFIX)
-                least = "1" if is_binary else "with the lowest acceptable reward"
-                of_which, flag = (f" for {name}", f"{name}={least}") if parts else ("", least)
-                log.warning(
-                    f"{count} of the {len(trained)} responses that {step} trained on have a reward of 0"
-                    f"{of_which}, as there is no threshold; if that means wrong, pass --min-reward {flag} (shown once)"
-                )
-                return
-
-    @property
-    def is_stuck_on_lowest(self) -> bool:
-        """Whether each of the last four steps has trained on a response with the lowest reward so far.
-
-        The lowest is over all responses, selected or not, of the steps that this process has taken. It is False while
-        all rewards are the same nonzero value, and in a run with a reward threshold or random selection.
-        """
-        return self._num_steps_on_lowest >= _STEPS_ON_LOWEST
-
-    def _look_for_lowest_reward(self, step: str, table: pd.DataFrame, trained: pd.DataFrame, caveat: str) -> None:
-        self._lowest, self._highest = min(self._lowest, table.reward.min()), max(self._highest, table.reward.max())
-        count = int((trained.reward == self._lowest).sum())
-        # If all rewards are equal and above 0, the model may have solved every prompt.
-        is_poor = self._lowest < self._highest or self._lowest == 0
-        self._num_steps_on_lowest = self._num_steps_on_lowest + 1 if count and is_poor else 0
-        if self.is_stuck_on_lowest and self._may_warn_of_lowest:
-            self._may_warn_of_lowest = False
+    def _look_for_failures(self, step: str, table: pd.DataFrame, trained: pd.DataFrame) -> None:
+        """Warn once if a run with NeMo-Aligner's selection has trained on responses that failed."""
+        threshold = passing_threshold(table.reward)
+        count = 0 if threshold is None else int((trained.reward < threshold).sum())
+        if count:
+            self._may_warn_of_failures = False
             log.warning(
-                f"the last {_STEPS_ON_LOWEST} steps trained on responses with the lowest reward so far, "
-                f"{self._lowest:g} ({count} of {len(trained)} in {step}); if these are wrong, the model learns wrong "
-                "answers. Start another run with --min-reward, or with --sft-epochs 1 if right ones are rare"
-                f"{caveat} (shown once)"
+                f"{count} of the {len(trained)} responses that {step} trained on have its lowest reward, "
+                f"{table.reward.min():g}; if that means wrong, set ++model.rs.selection.skip_failed=True, or a "
+                "threshold with model.rs.accept.at_least (shown once)"
             )
 
     def _cause(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
@@ -180,22 +154,33 @@ class SelectionWatch:
         return f"{share} are empty{malformed}; {remedy}"
 
     def _below_threshold(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
-        if self._acceptance is None and table.reward.max() != 0:
+        if self._acceptance is None and (table.reward.max() > 0 or table.reward.nunique() > 1):
             return "unselected", "none of the usable responses was selected"
         acceptance = self._acceptance or Acceptance(1.0)  # as with `selection.skip_failed`
         threshold, name = acceptance.at_least, acceptance.reward
         rewards = table.get(f"{PART_PREFIX}{name}", table.reward)
         if source == "answers":
-            return "rejected", "the reward rejects the reference answers; check that they are in the form it asks for"
-        if source == "file" or threshold != 1 or rewards.max() != 0:
+            return "rejected", _REJECTS_REFERENCES
+        if source == "file" or threshold != 1 or rewards.max() > 0 or rewards.nunique() > 1:
             highest = f"the highest reward was {rewards.max():.3g}"
             return "threshold", f"{highest}, below the threshold of {threshold:g}; lower --min-reward"
-        if any("answer" in each.prompt.record for each in rollouts):
-            remedy = "run SFT on the reference answers first, or for longer: --sft-epochs 3 and another --run"
-            remedy += _caveat(rollouts)
+        if self._cause_of_no_success is None:
+            self._cause_of_no_success = self._without_success(rollouts, acceptance, rewards.max())
+        return self._cause_of_no_success
+
+    def _without_success(self, rollouts: Sequence[Rollout], acceptance: Acceptance, reward: float) -> tuple[str, str]:
+        """Return the cause of a step in which all responses have the same failing `reward`."""
+        references = self._score_references(rollouts)
+        if references is None:
+            return "wrong", "no response was correct; raise -n, or begin with easier prompts"
+        if self._acceptance is None:
+            does_better = any(reference.reward is not None and reference.reward > reward for reference in references)
         else:
-            remedy = "raise -n, or begin with easier prompts"
-        return "wrong", f"no response was correct; {remedy}"
+            does_better = any(map(acceptance.passes, references))
+        if not over_ranks("MAX", int(does_better)):
+            return "rejected", _REJECTS_REFERENCES
+        remedy = "run SFT on the reference answers first, or for longer: --sft-epochs 3 and another --run"
+        return "wrong", f"no response was correct; {remedy}{_caveat(rollouts)}"
 
 
 def _caveat(rollouts: Sequence[Rollout]) -> str:
@@ -206,6 +191,9 @@ def _caveat(rollouts: Sequence[Rollout]) -> str:
     return SFT_ENDS_REASONING * any(each.has_reasoning for each in rollouts)
 
 
+_REJECTS_REFERENCES = (
+    "the reward rejects the reference answers, so it is broken, or asks for another form than they have; correct it"
+)
 _ALL_SOLVED = (
     "each prompt had only correct or only wrong responses, and model.rs.selection skips such prompts; add prompts that "
     "the model solves sometimes"

@@ -7,7 +7,8 @@ import pandas as pd
 
 from nemo_aligner.common.words import counted
 from nemo_aligner.data.chat.response_format import SCHEMA_VALID
-from nemo_aligner.data.rollout import DETAIL_PREFIX, PART_PREFIX, Rollout
+from nemo_aligner.data.reward_parts import PART_PREFIX
+from nemo_aligner.data.rollout import DETAIL_PREFIX, Rollout
 from nemo_aligner.generation.completions import prompt_text
 from nemo_aligner.monitoring.report.scores import SURE, TARGET_ERROR, with_error
 from nemo_aligner.monitoring.rollout_metrics import EQUAL

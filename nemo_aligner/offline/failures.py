@@ -2,12 +2,11 @@
 
 from collections.abc import Iterable
 
+from nemo_aligner.common.coverage import check_coverage
 from nemo_aligner.common.log import log
 from nemo_aligner.data.rollout import Rollout
-from nemo_aligner.errors import RewardError
 from nemo_aligner.servers.endpoints.refusals import CRASHED, NO_RATING, REQUEST_FAILED
 
-TOLERATED_SHARE = 0.01  # of failed prompts, above which the exit code is 1
 SAMPLING_FAILED = "had requests that the server rejected: "  # begins `Completion.error`
 SCORING_FAILED = "scoring_failed"  # the key in `Rollout.details` of the reason
 _OF_REWARD = "had responses on which "
@@ -58,19 +57,11 @@ def plain_reason(reason: str) -> str:
     return reason.removeprefix(SAMPLING_FAILED).removeprefix(_OF_REWARD).replace("are left out: they are ", "", 1)
 
 
-def check_coverage(num_missing: int, total: int, problem: str, unit: str = "prompts") -> None:
-    """Raise RewardError if more than 1 % of `total` items are missing in a result; `problem` follows their count."""
-    if num_missing > TOLERATED_SHARE * total:
-        raise RewardError(f"{num_missing:,} of {total:,} {unit} {problem}")
-
-
 def report_failures(num_failed: int, total: int, unit: str, retry: str) -> None:
-    """Warn that `num_failed` of `total` items have failed, or raise RewardError if that is more than 1 %.
+    """Warn that `num_failed` of `total` items have failed, or raise RewardError if they are too many.
 
     Does nothing without failures. In the message, `unit` names the items and `retry` says how to retry them.
     """
-    message = f"{num_failed:,} of {total:,} {unit} failed; {retry}"
-    if num_failed > TOLERATED_SHARE * total:
-        raise RewardError(message)
+    check_coverage(num_failed, total, f"failed; {retry}", unit)
     if num_failed:
-        log.warning(message)
+        log.warning(f"{num_failed:,} of {total:,} {unit} failed; {retry}")

@@ -5,7 +5,8 @@ from array import array
 from collections.abc import Iterable
 
 from nemo_aligner.common.terminal import INDENT
-from nemo_aligner.data.rollout import PART_PREFIX, Rollout
+from nemo_aligner.data.reward_parts import PART_PREFIX
+from nemo_aligner.data.rollout import Rollout
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.scored_file import ResponseFile
 from nemo_aligner.offline.scorer import RunningRewards

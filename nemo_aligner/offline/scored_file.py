@@ -17,7 +17,8 @@ from nemo_aligner.data.nlp.log_lines import with_whole_record
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.references import repeats
 from nemo_aligner.data.nlp.rollout_file import context_of, read_response, saved_schema_error
-from nemo_aligner.data.rollout import NO_TOKENS, PART_PREFIX, Prompt, Rollout
+from nemo_aligner.data.reward_parts import parts_in
+from nemo_aligner.data.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.writing import text_digest
 from nemo_aligner.sampling.rollout_lines import from_line
@@ -53,9 +54,8 @@ class Row:
 
     def rollout(self, prompt: Prompt | None = None, number: int = 0) -> Rollout:
         """Return the row as a rollout: by default, the only rollout of a prompt whose index is the row's number."""
-        parts = {key: value for key, value in self.fields.items() if key.startswith(PART_PREFIX) and _is_reward(value)}
         own = {key: self.fields.get(key) for key in ("raw_response", "prompt_index")}
-        line = {**self.response, **parts, **own, "prompt": self.prompt}
+        line = {**self.response, **parts_in(self.fields), **own, "prompt": self.prompt}
         if problem := saved_schema_error(self.fields):
             line["details"] = {SCHEMA_ERROR: problem}
         return from_line(line, prompt or Prompt(NO_TOKENS, self.number, self.record), number)
@@ -149,7 +149,3 @@ class ResponseFile:
         except ValueError as error:
             raise ConfigError(f"{self.records.place(number)}: {error}") from None
         return Row(number, fields, record, response)
-
-
-def _is_reward(value: object) -> bool:
-    return value is None or isinstance(value, (int, float))

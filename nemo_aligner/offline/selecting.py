@@ -7,7 +7,8 @@ from operator import attrgetter
 
 from nemo_aligner.data.rollout import Rollout
 from nemo_aligner.offline.settings import DatasetSettings
-from nemo_aligner.sampling.selection import Acceptance, are_binary, first_matching, select_rollouts
+from nemo_aligner.sampling.failure import passing_threshold
+from nemo_aligner.sampling.selection import Acceptance, first_matching, select_rollouts
 
 
 def num_wanted(selection: DatasetSettings) -> int:
@@ -20,10 +21,10 @@ def num_wanted(selection: DatasetSettings) -> int:
 
 
 def without_failures(selection: DatasetSettings, groups: Iterable[Sequence[Rollout]]) -> DatasetSettings:
-    """Return `selection` with a threshold of 1, if it has none for its SFT examples and all rewards are 0 or 1."""
-    is_open = selection.format == "sft" and selection.min_reward is None
-    is_binary = is_open and are_binary(each.reward for group in groups for each in group)
-    return replace(selection, min_reward=1.0) if is_binary else selection
+    """Return `selection` with the `passing_threshold` of all responses, if it has no threshold for its SFT examples."""
+    if selection.format != "sft" or selection.min_reward is not None:
+        return selection
+    return replace(selection, min_reward=passing_threshold(rollout.reward for group in groups for rollout in group))
 
 
 def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:

@@ -10,10 +10,10 @@ from nemo_aligner.convert.carried import stop_strings_of
 from nemo_aligner.convert.export.options import is_folder_output
 from nemo_aligner.convert.export.sampling import suggested_sampling
 from nemo_aligner.data.chat.shared_prompt import TRAINED_PROMPT
-from nemo_aligner.monitoring.held_out_watch import Validation
 from nemo_aligner.monitoring.report.best_step import shares_of_gain
 from nemo_aligner.monitoring.report.scores import by_prompt, with_error
 from nemo_aligner.monitoring.report.snippet import Usage
+from nemo_aligner.monitoring.report.validations import Validation
 
 
 def save_usage(cfg: Any, log_dir: Path, output: Path | None) -> None:

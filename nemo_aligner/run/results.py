@@ -32,6 +32,7 @@ from nemo_aligner.monitoring.report.best_step import (
 from nemo_aligner.monitoring.report.confusion import labels_in_words
 from nemo_aligner.monitoring.report.evaluation import typical_examples
 from nemo_aligner.monitoring.report.finished_prompts import finished_in_words, worse_when_finished
+from nemo_aligner.monitoring.report.result import verdict_in_words
 from nemo_aligner.monitoring.report.run_files import PAGE, read_rollouts
 from nemo_aligner.monitoring.report.scores import changes_in_words
 from nemo_aligner.monitoring.report.validation_loss import (
@@ -40,7 +41,7 @@ from nemo_aligner.monitoring.report.validation_loss import (
     read_losses,
     reasons_to_continue_sft,
 )
-from nemo_aligner.monitoring.report.verdict import before_and_after, collapse_of_run, no_gain
+from nemo_aligner.monitoring.report.verdict import before_and_after, collapse_of_run
 from nemo_aligner.run.storage.run_folder import saved_settings
 
 
@@ -72,7 +73,7 @@ def show_results(
         labels_in_words(before_and_after(scores), is_brief=True),
         losses_in_words(losses),
         [
-            *_verdict(trainer, heldout, scores),
+            *_verdict(trainer, log_dir, heldout),
             *_advice(settings, log_dir, trainer, export, heldout, losses),
             *_files(settings, log_dir, trainer, output, last_is_best, len(best) == 1, parts),
         ],
@@ -81,13 +82,12 @@ def show_results(
             note(line)
 
 
-def _verdict(trainer: RSTrainer, heldout: pd.DataFrame, scores: pd.DataFrame) -> Iterator[str]:
-    """Yield a caution if the last step's validation is not in the log, as after a full disk; or else `no_gain`."""
+def _verdict(trainer: RSTrainer, log_dir: Path, heldout: pd.DataFrame) -> Iterator[str]:
+    """Yield a caution if the last step's validation is not in the log, as after a full disk, and the verdict."""
     if trainer.loop_settings.val_check_interval > 0 and len(heldout) and (logged := heldout.step.max()) < trainer.step:
         ends, last = (step_name(int(step), trainer.num_sft_steps) for step in (logged, trainer.step))
         yield f"caution    these scores end at {ends}, because the log has no validation of the last step, {last}"
-    elif trainer.has_updated is not False:
-        yield from no_gain(scores)
+    yield from verdict_in_words(log_dir, heldout)
 
 
 def _advice(
@@ -113,8 +113,6 @@ def _advice(
         yield from [*collapse, *more_sft]
     elif trainer.monitor.text.suspects_hacking:
         yield "caution    the responses degenerated while the reward rose; read some before you use this model"
-    elif trainer.monitor.selection.is_stuck_on_lowest:
-        yield "caution    the last steps trained on responses with the lowest reward; see the warning above"
     elif not worse and trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"

@@ -16,7 +16,7 @@ from pytorch_lightning.trainer import call
 from pytorch_lightning.trainer.states import TrainerFn
 from pytorch_lightning.trainer.trainer import Trainer
 
-from nemo_aligner.algorithms.progress import count_updates, data_position
+from nemo_aligner.algorithms.progress import count_epoch_steps, count_updates, data_position
 from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
@@ -189,8 +189,10 @@ def _fit_schedule(ptl_trainer: Trainer, model_cfg: DictConfig, train_ds, resumed
         return 0
     num_prompts, num_per_step = len(train_ds), model_cfg.rs.num_rollout_samples
     done = resumed_state or dict.fromkeys(COUNTERS, 0)
-    position, _ = data_position(done, num_prompts, num_per_step)
-    rs_steps = num_prompts // num_per_step * ptl_trainer.max_epochs - position // num_per_step
+    drops_last = OmegaConf.select(model_cfg, "data.drop_last", default=True)
+    position, _ = data_position(done, num_prompts, num_per_step, drops_last)
+    steps_per_epoch = count_epoch_steps(num_prompts, num_per_step, drops_last)
+    rs_steps = steps_per_epoch * ptl_trainer.max_epochs - position // num_per_step
     rs = RSSettings.view(model_cfg.rs)
     if ptl_trainer.max_steps >= 0:
         rs_steps = min(rs_steps, rs.sft_steps + ptl_trainer.max_steps - done["step"])

@@ -39,7 +39,7 @@ from nemo_aligner.data.nlp.builders import (
     identity_collate,
 )
 from nemo_aligner.data.nlp.data_files import first_scored_records, paths_of, prompts_to_render, scored_paths
-from nemo_aligner.data.nlp.held_out import KeptPrompts
+from nemo_aligner.data.nlp.held_out import KeptPrompts, kept_folder
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompt_tokens import with_text
 from nemo_aligner.data.settings import saved_labels
@@ -56,6 +56,7 @@ from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.models.restore import load_from_nemo
 from nemo_aligner.models.settings import has_adapters
 from nemo_aligner.monitoring.report.earlier_scores import set_scores_aside
+from nemo_aligner.monitoring.report.result import prefers_best
 from nemo_aligner.monitoring.report.run_files import read_metrics
 from nemo_aligner.rewards.build import build_reward
 from nemo_aligner.rewards.functions.trial import check_references
@@ -96,11 +97,15 @@ class Supervisor:
     Attributes:
         trainer_class, model_class: subclasses of `RSTrainer` and `MegatronGPTRSModel` to use in their place.
         prefers_best: the archive gets the best model if the last one is measurably worse.
+        has_same_files: the caller has checked that a resumed run has its own data files, wherever they are now.
+        may_skip_long_prompts: see `Position`.
     """
 
     trainer_class: type[RSTrainer] | None = None
     model_class: type[MegatronGPTRSModel] | None = None
     prefers_best = False
+    has_same_files = False
+    may_skip_long_prompts = True
     has_other_scores = False  # the reward's code or the validation set has changed since the checkpoint
 
     @property
@@ -150,7 +155,7 @@ def train(cfg: DictConfig, user_code: UserCode | None = None, supervisor: Superv
     check_unused_nodes(is_training=True)
     meet_hosts(OmegaConf.select(cfg, COLLECTIVE_TIMEOUT) or Flags.collective_timeout)
     config, supervisor = resolve_config(_with_archive(cfg)), supervisor or Supervisor()
-    _check_checkpoint(config.values)
+    check_checkpoint(config.values)
     with user_code or UserCode() as user_code:
         rules, model = {}, config.settings.model
         is_own_replica = model.tensor_model_parallel_size == model.pipeline_model_parallel_size == 1
@@ -193,7 +198,7 @@ def _separate_scores(config: RunConfig, rules: dict[str, object], has_other_inpu
         )
 
 
-def _check_checkpoint(cfg: DictConfig) -> None:
+def check_checkpoint(cfg: DictConfig) -> None:
     """Refuse a checkpoint that this run cannot continue, while nothing in its folder has changed."""
     if (checkpoint := checkpoint_to_resume(cfg)) is not None:
         check_can_resume(checkpoint)
@@ -249,6 +254,7 @@ def _train(
     disk: DiskPlan,
 ) -> bool:
     rs_trainer, log_dir = _set_up(config, for_nemo, trainer, user_code, supervisor)
+    rs_trainer.may_skip_long_prompts = supervisor.may_skip_long_prompts
     rs_trainer.monitor.rollout_log.sends_validation = bool(hosts.without_folder)
     if isinstance(checkpoints := checkpoints_of(rs_trainer.ckpt_callback), RunCheckpoints):
         checkpoints.options = SaveOptions(
@@ -268,9 +274,10 @@ def _train(
     return is_complete
 
 
-def _before_save(rs_trainer: RSTrainer, prefers_best: bool) -> None:
+def _before_save(rs_trainer: RSTrainer, may_choose_best: bool) -> None:
     """Choose the model of the final archive, and put the validation scores into the config that rank 0 writes."""
-    if prefers_best and rs_trainer.step >= rs_trainer.max_steps and rs_trainer.monitor.held_out.is_last_worse():
+    is_last = rs_trainer.step >= rs_trainer.max_steps
+    if may_choose_best and is_last and prefers_best(rs_trainer.monitor.held_out.validations):
         rs_trainer.ckpt_callback.save_best_model = True
     if is_global_rank_zero():
         OmegaConf.update(rs_trainer.model.cfg, SCORES, scores_in_words(rs_trainer), force_add=True)
@@ -301,7 +308,12 @@ def _set_up(
     trainer.tracked_settings |= user_code.reward_rules(scoring)
 
     train_ds, train_dataloader, val_dataloader = build_data(
-        cfg, model, resumed_state, log_dir, supervisor.trainer_class is not None
+        cfg,
+        model,
+        resumed_state,
+        log_dir,
+        collates=supervisor.trainer_class is not None,
+        has_same_files=supervisor.has_same_files,
     )
     init_using_ptl(trainer, model, dummy_dataloader(cfg, train_ds), train_ds)
     model.learner.is_exclusive = supervisor.model_class is None and supervisor.trainer_class is None
@@ -359,10 +371,11 @@ def _with_archive(cfg: DictConfig) -> DictConfig:
 
 
 @waiting("reading the prompts")
-def build_data(cfg, model, resumed_state, log_dir, collates=False):
+def build_data(cfg, model, resumed_state, log_dir, collates=False, has_same_files=False):
     """The training prompts, their dataloader, and the dataloader of the validation prompts.
 
-    With `collates`, their batches are the padded tensors that NeMo-Aligner's methods got.
+    With `collates`, their batches are the padded tensors that NeMo-Aligner's methods got. For `has_same_files`, see
+    `Supervisor`.
     """
     rs = cfg.model.rs
     collate = identity_collate
@@ -370,8 +383,8 @@ def build_data(cfg, model, resumed_state, log_dir, collates=False):
         collate = collate_with_pad_to_max_batch(rs.length_params.max_length, model.tokenizer.eos_id, cfg)
     stored = (resumed_state or {}).get("settings")
     kept = KeptPrompts(
-        Path(log_dir, "rollouts", "held_out"),
-        is_resumed=stored is not None and has_same_data(stored, cfg.model),
+        kept_folder(Path(log_dir)),
+        is_resumed=stored is not None and has_same_data(stored, cfg.model, has_same_files),
         writes=is_global_rank_zero(),
         num_trained=(stored or {}).get(NUM_PROMPTS),
     )

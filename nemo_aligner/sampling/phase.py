@@ -9,6 +9,7 @@ from typing import Protocol
 
 import torch
 
+from nemo_aligner.common.coverage import are_too_many
 from nemo_aligner.common.device import current_device
 from nemo_aligner.common.log import log
 from nemo_aligner.data.rollout import Prompt, Rollout
@@ -32,8 +33,6 @@ from nemo_aligner.servers.endpoints.refusals import CRASHED
 STEPS_BETWEEN_JUDGEMENTS = 8
 _PROGRESS_S = 0.1  # between two counts for the progress line, each of which looks at all prompts
 _GRACE_S = 5.0  # for deferred rewards, after a request to stop
-
-_MOST_CRASHED = 0.01  # the share of the responses on which a grader's code may crash
 
 
 class SampleSource(Protocol):
@@ -259,7 +258,7 @@ class RolloutPhase:
     def _check_rewards(self, queue: ScoringQueue) -> None:
         """Raise `RewardError` on every rank if a step has too few rewards to go on; the next start scores it again.
 
-        That is so if the reward failed on too many of the responses, if a grader's code crashed on more than 1 %, and
+        That is so if the reward failed on too many of the responses, if a grader's code crashed on too many, and
         if the reward has not scored a single one since the run was started. Collective over the job.
         """
         lost, scored = queue.lost, [*(each for each in queue.rollouts() if each.reward is not None), *queue.pending]
@@ -268,7 +267,8 @@ class RolloutPhase:
         num_lost, num_unjudged, total = (over_ranks("SUM", len(each)) for each in (lost, unjudged, scored))
         self._has_judged |= num_unjudged < max(1, total)
         crashed = [(each, reason) for each, reason in unjudged if reason.startswith(CRASHED)]
-        if (num_crashed := over_ranks("SUM", len(crashed))) > _MOST_CRASHED * total:
+        num_crashed = over_ranks("SUM", len(crashed))
+        if are_too_many(int(num_crashed), int(total)):
             crash = reward_failed(crashed, f"{num_crashed:,} of {total:,}") if crashed else None
             fail_on_all_ranks(lambda: _raise(crash))
         is_failing = num_lost > max(1, MOST_LOST * total)

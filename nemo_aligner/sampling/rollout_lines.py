@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from nemo_aligner.data.chat.completion import Completion
-from nemo_aligner.data.rollout import PART_PREFIX, Prompt, Rollout, shortest_reward
+from nemo_aligner.data.reward_parts import PART_PREFIX
+from nemo_aligner.data.rollout import Prompt, Rollout, shortest_reward
 
 
 def as_line(rollout: Rollout) -> dict[str, Any]:

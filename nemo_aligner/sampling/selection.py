@@ -1,7 +1,7 @@
 """Which rollouts of each prompt are kept: its best ones, or those of them that are right (`model.rs.accept`)."""
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import groupby
@@ -88,11 +88,6 @@ class Selection:
     def _content(self) -> Callable[[Rollout], Hashable]:
         """Cached, as reading the config takes longer than the rest of `accept_first`, which runs for every reward."""
         return _tokens_of if self.settings.distinct else id
-
-
-def are_binary(rewards: Iterable[float | None]) -> bool:
-    """Return whether all rewards that exist are 0 or 1, so that 0 means a failure."""
-    return all(reward is None or reward in (0, 1) or math.isnan(reward) for reward in rewards)
 
 
 def groups_of(rollouts: Sequence[Rollout]) -> list[list[Rollout]]:

@@ -64,7 +64,8 @@ class SelectionSettings(Section):
     )
     skip_failed: bool = Field(
         False,
-        description="without a threshold: if all rewards of a step are 0 or 1, train on no response with 0",
+        description="without a threshold: train on no response with its step's lowest reward, unless all rewards of "
+        "the step are equal and positive",
     )
     at_random: bool = Field(
         False,

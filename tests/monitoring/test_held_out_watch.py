@@ -6,8 +6,9 @@ import math
 import pandas as pd
 import pytest
 
-from nemo_aligner.monitoring.held_out_watch import HeldOutWatch, Validation
+from nemo_aligner.monitoring.held_out_watch import HeldOutWatch
 from nemo_aligner.monitoring.report.best_step import best_checkpoint, best_in_words, difference, unkept_best_in_words
+from nemo_aligner.monitoring.report.validations import Validation
 from nemo_aligner.monitoring.rollout_log import RolloutLog
 from tests.support.fake_trainer import make_trainer
 

@@ -110,8 +110,9 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
     """Add rewards to responses, as `megatron-rs score` does, and return the rows.
 
     Args:
-        responses: a file, which is rewritten unless `output` is given; or a list of dicts, a pandas table or a
-            `datasets.Dataset`, which is not changed. The result's table has the index of a pandas table.
+        responses: a file, which is rewritten unless `output` is given. Its rewards are replaced only if `output`
+            names it. Or a list of dicts, a pandas table or a `datasets.Dataset`, which is not changed. The result's
+            table has the index of a pandas table.
 
     Raises:
         TypeError, ConfigError, KeyboardInterrupt: as in `train`. The same call continues, if it writes a file.
@@ -120,7 +121,10 @@ def score(responses: Any, **keywords: Unpack[options.Score]) -> Rows:
     responses = with_home(responses)
     target = values.get("output", responses if isinstance(responses, str | os.PathLike) else None)
     with tempfile.TemporaryDirectory() as scratch, inputs_beside(Path(target or f"{scratch}/x"), "output") as inputs:
-        _run("score", [source := inputs.data("responses", responses)], values, inputs)
+        source = inputs.data("responses", responses)
+        if target is None:  # the source is a copy, whose rewards may be replaced
+            values = {**values, "output": source}
+        _run("score", [source], values, inputs)
         rows = Rows(None, read_table(source)) if target is None else Rows(Path(target))
     if isinstance(responses, pd.DataFrame):  # pandas aligns an assigned column by its index
         rows.table.index = responses.index

@@ -11,12 +11,11 @@ from itertools import chain
 import torch
 from omegaconf import DictConfig
 
-from nemo_aligner.algorithms.progress import data_position
+from nemo_aligner.algorithms.progress import count_epoch_steps, data_position
 from nemo_aligner.commands.resolver import classification
-from nemo_aligner.commands.resolver.precision import for_precision, possible_rounding
+from nemo_aligner.commands.resolver.precision import for_precision
 from nemo_aligner.commands.resolver.train_request import SAMPLES_PER_KEPT, Data
 from nemo_aligner.common.device import lacks_bf16
-from nemo_aligner.common.flag_names import assigned
 from nemo_aligner.common.settings import check_multiple, value_at
 from nemo_aligner.configuration.combinations import has_package
 from nemo_aligner.configuration.continuing import AS_BEFORE
@@ -31,6 +30,7 @@ from nemo_aligner.configuration.flags import (
     SKIP_UNSOLVED,
     TRAINING_LENGTH,
 )
+from nemo_aligner.configuration.shared_choices import for_sft
 from nemo_aligner.data.chat.response_format import SCHEMA_ERROR
 from nemo_aligner.data.nlp.data_files import count_split_prompts
 from nemo_aligner.data.nlp.held_out import digests_of
@@ -53,7 +53,7 @@ from nemo_aligner.run.memory.inputs import longest_prompt, longest_with_answer, 
 from nemo_aligner.run.memory.packs import plan_spare_memory, plan_with_packs
 from nemo_aligner.run.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARGETS, Sizing
 from nemo_aligner.run.policy import context_of
-from nemo_aligner.sampling.selection import are_binary
+from nemo_aligner.sampling.failure import passing_threshold
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
@@ -63,7 +63,7 @@ _MOST_IDLE_STEPS = 5
 _MOST_UPDATES = 4  # per step; a wider sampling phase keeps a GPU full for longer
 _FEWEST_STEPS_PER_EPOCH = 10  # with several updates, so that the default steps do not repeat a small dataset more
 STEPS_OF_A_BUDGET = 1_000_000  # more than fit in any time budget
-_USUAL_HELD_OUT = 128
+USUAL_HELD_OUT = 128
 _VALIDATION_SHARE = 0.1  # of the sampled responses
 _MOST_AT_A_TIME = 8  # prompts whose responses are scored together
 _BY_LOSS = {
@@ -82,6 +82,8 @@ def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | 
         stored: the config of the model to train.
         earlier: the saved settings of the run that is resumed; None for a new run.
     """
+    if _has_responses(draft):
+        yield from for_sft(draft, [*data.trained])  # the memory plan depends on it
     yield from for_hardware(stored, draft, data, earlier)
     if data.validation and (earlier is None or earlier.model.data.get("skip_validation_prompts")):
         yield Choice("model.data.skip_validation_prompts", True, "training on them would inflate the score")
@@ -93,7 +95,7 @@ def choices(stored: DictConfig, data: Data, draft: Draft, earlier: DictConfig | 
         yield from _for_unsolved_prompts(draft)
         rs = draft.settings.model.rs
         skips = rs.accept.at_least is None and not rs.selection.at_random
-        yield Choice("model.rs.selection.skip_failed", skips, "without a threshold, 0 among rewards of 0 and 1 fails")
+        yield Choice("model.rs.selection.skip_failed", skips, "without a threshold, the lowest reward is a failure")
     yield Choice("trainer.rs.max_idle_steps", _MOST_IDLE_STEPS, "a run that finds nothing to train on has no result")
     yield _greedy_validation(draft, earlier)
 
@@ -142,7 +144,6 @@ def for_hardware(
     before = None if earlier is None else Sizing.of(earlier)
     plan = plan_with_packs(stored, Sizing.of(draft.values), before, lambda key: draft.origin(key) > Origin.AUTOMATIC)
     yield from _each(plan or {}, "so that the run fits in memory")
-    yield from possible_rounding(draft)
 
 
 def for_spare_memory(stored: DictConfig, draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
@@ -260,8 +261,8 @@ def _for_prompts(data: Data, draft: Draft, earlier: DictConfig | None) -> Iterat
     files = _by_split(data.trained, data.validation) if data.validation else [*data.trained]
     yield Choice(_FILES, files, "--prompts", Origin.DERIVED)
     if not (data.validation or is_split):
-        yield Choice("model.data.held_out", _num_held_out(data.trained, draft), "up to a fifth of the prompts")
-    num_trained, num_held_out = count_split_prompts(draft.values.model.data, model.seed)
+        yield Choice("model.data.held_out", default_held_out(data.trained, draft), "up to a fifth of the prompts")
+    num_trained, num_held_out = count_split_prompts(draft.values.model.data)
     yield from _for_validation(num_held_out, draft)
     yield Choice(_SAMPLES, max(_PER_PROMPT, rs.top_n_rollouts), f"{_PER_PROMPT}, or as many as are kept")
     if is_majority_vote(rs.reward.target):
@@ -293,7 +294,7 @@ def _warm_up_batch_size(draft: Draft) -> Choice:
 def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
     model = draft.settings.model
     yield Choice(_FILES, _by_split(data.trained, data.validation or data.trained), "--rollouts", Origin.DERIVED)
-    num_trained, num_held_out = count_split_prompts(draft.values.model.data, model.seed)
+    num_trained, num_held_out = count_split_prompts(draft.values.model.data)
     if data.validation:
         if model.data.validation_impl == "rollouts":
             ranking = {f"exp_manager.checkpoint_callback_params.{key}": value for key, value in _BY_LOSS.items()}
@@ -306,19 +307,15 @@ def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
     prompts = [file[row] for file in files for row in range(len(file))]
     most = max(len(prompt["rollouts"]) for prompt in prompts)
     rewards = {each["reward"] for prompt in prompts for each in prompt["rollouts"] if SCHEMA_ERROR not in each}
-    if 0 in rewards and are_binary(rewards):
-        yield Choice("model.rs.accept.at_least", 1.0, "among rewards of 0 and 1, 0 is a failure")
+    threshold = passing_threshold(rewards)
+    has_failures = threshold is not None and any(reward is not None and reward < threshold for reward in rewards)
+    if has_failures:
+        yield Choice("model.rs.accept.at_least", threshold, "the lowest reward of the data is a failure")
     is_scored = any(has_rewards(_form(draft).open(path), _form(draft)) for path in data.trained)
-    if most > 1 and (not is_scored or (len(rewards) == 1 and 0 not in rewards)):
+    if most > 1 and (not is_scored or (len(rewards) == 1 and not has_failures)):
         yield Choice("model.rs.top_n_rollouts", most, "no reward ranks the responses to a prompt")
     yield Choice(_SAMPLES, max(most, model.rs.top_n_rollouts), "the most that a prompt has in the file")
     yield from _for_steps(num_trained, draft, data.updates or 1, bool(data.updates))
-    if most > 1 and num_trained < model.rs.num_rollout_samples:
-        raise ConfigError(
-            f"{', '.join(data.trained)}: lines with the same prompt form a group, and the {num_trained} groups are "
-            f"fewer than {assigned(_PROMPTS, model.rs.num_rollout_samples)}; lower it. --keep {most} trains on all "
-            "responses of a group"
-        )
 
 
 def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, list[str]]:
@@ -370,13 +367,14 @@ def _affordable_validation(draft: Draft) -> int:
     per_step = _PER_STEP_AND_REPLICA[trainer.accelerator] * _num_replicas(draft) * _PER_PROMPT
     per_prompt = _PER_PROMPT if is_majority_vote(rs.reward.target) else rs.num_val_rollouts_per_prompt
     affordable = int(_VALIDATION_SHARE * per_step * trainer.rs.val_check_interval) // per_prompt
-    return max(_USUAL_HELD_OUT, min(affordable, round((0.5 / TARGET_ERROR) ** 2)))
+    return max(USUAL_HELD_OUT, min(affordable, round((0.5 / TARGET_ERROR) ** 2)))
 
 
-def _num_held_out(paths: Sequence[str], draft: Draft) -> int:
+def default_held_out(paths: Sequence[str], draft: Draft) -> int:
+    """Return how many prompts a new run holds out of the files at `paths`. Raises ConfigError if they have too few."""
     form, num_replicas = _form(draft), _num_replicas(draft)
     files = [PromptFile(path, form) for path in paths]
-    digests = (digests_of(file, draft.settings.model.seed, form.system_prompt).tolist() for file in files)
+    digests = (digests_of(file, form.system_prompt).tolist() for file in files)
     num_prompts, num_different = sum(map(len, files)), len(set(chain(*digests)))
     number = min(_affordable_validation(draft), num_different // 5) // num_replicas * num_replicas
     if number == 0:
@@ -424,7 +422,9 @@ def _for_steps(num_prompts: int, draft: Draft, updates: int, are_updates_given: 
         raise ConfigError(f"--updates {updates} needs {unit} training prompts, but there are {num_prompts}; lower it")
     num_steps, origin = -(-num_prompts // most), Origin.DERIVED if are_updates_given else Origin.AUTOMATIC
     reason = f"up to {most}, so that {num_prompts} prompts make equal steps"
-    yield Choice(_PROMPTS, max(1, num_prompts // num_steps // unit) * unit, reason, origin)
+    rounded = math.floor if draft.settings.model.data.drop_last else math.ceil
+    num_units = rounded(num_prompts / (num_steps * unit))
+    yield Choice(_PROMPTS, max(1, num_units) * unit, reason, origin)
     yield from _for_batches(draft, updates, origin)
 
 
@@ -468,7 +468,8 @@ def for_epochs(draft: Draft, state: Mapping) -> Iterator[Choice]:
     """
     model, max_steps = draft.settings.model, draft.settings.trainer.rs.max_steps
     per_step = model.rs.num_rollout_samples
-    num_trained, _ = count_split_prompts(draft.values.model.data, model.seed)
-    position = data_position(state, num_trained, per_step)[0] if state else 0
+    num_trained, _ = count_split_prompts(draft.values.model.data)
+    position = data_position(state, num_trained, per_step, model.data.drop_last)[0] if state else 0
     num_steps = position // per_step + model.rs.sft_steps + max(1, max_steps) - state.get("step", 0)
-    yield Choice(MAX_EPOCHS, max(1, -(-num_steps // max(1, num_trained // per_step))), "enough for all steps")
+    steps_per_epoch = count_epoch_steps(num_trained, per_step, model.data.drop_last)
+    yield Choice(MAX_EPOCHS, max(1, -(-num_steps // max(1, steps_per_epoch))), "enough for all steps")

@@ -7,8 +7,10 @@ from nemo_aligner.commands.resolver.evaluation_config import with_run_settings
 from nemo_aligner.commands.resolver.response_format import schema_of
 from nemo_aligner.commands.resolver.reward_flags import (
     check_environment_weight,
+    check_single_reward,
     declared_rewards,
     implied_limits,
+    ranks_by_sum,
     reward_options,
     threshold_of,
 )
@@ -18,6 +20,7 @@ from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.configuration.yaml_flags import mapping
 from nemo_aligner.data.labels import given_labels
 from nemo_aligner.data.nlp.prompt_records import RecordForm
+from nemo_aligner.data.reward_parts import reward_parts
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.offline.settings import DatasetSettings, Format, OfflineSettings, Resources, Rewards, Sampling, Tools
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
@@ -50,22 +53,22 @@ def rewards_of(flags: Flags) -> Rewards:
     )
 
 
-def generate_settings(flags: Flags, is_file: bool) -> OfflineSettings:
+def generate_settings(flags: Flags, file: str | None) -> OfflineSettings:
     """Return the settings of `megatron-rs generate` for these flags.
 
     Args:
-        is_file: whether the responses are read from a file that is already scored, instead of being sampled.
+        file: the file with responses that are already scored; None if they are sampled.
 
     Raises:
         ConfigError: if flags contradict each other.
     """
     rewards = rewards_of(flags)
-    if is_file and rewards.targets:
+    if file and rewards.targets:
         raise ConfigError("--reward does not apply to a file of responses; score it first with `megatron-rs score`")
     selects = flags.keep or flags.min_reward is not None or flags.output_format not in (None, "rollouts")
     if (selects or rewards.environment_weight is not None) and flags.environment and not rewards.targets:
         rewards = rewards_of(replace(flags, reward=[ENVIRONMENT_REWARD]))
-    return _settings(flags, rewards, _selection(flags, rewards, is_file))
+    return _settings(flags, rewards, _selection(flags, rewards, file))
 
 
 def evaluate_settings(flags: Flags, samples: bool) -> OfflineSettings:
@@ -114,27 +117,22 @@ def _settings(flags: Flags, rewards: Rewards, selection: DatasetSettings) -> Off
     )
 
 
-def _selection(flags: Flags, rewards: Rewards, is_file: bool) -> DatasetSettings:
+def _selection(flags: Flags, rewards: Rewards, file: str | None) -> DatasetSettings:
+    is_file = file is not None
     keep, n = flags.keep, flags.n
     name, threshold = _threshold(flags, rewards, is_file)
-    selects = keep is not None or threshold is not None or is_file
+    selects = keep is not None or flags.min_reward is not None or is_file
     kind: Format = flags.output_format or ("sft" if selects else "rollouts")
     is_adaptive = keep is not None and not (rewards.is_vote or is_file)
     is_greedy = flags.temperature == 0
     if keep is not None and is_adaptive and "n" not in flags.given:
         n = 1 if is_greedy else _SAMPLES_PER_KEPT * keep
-    has_reward, is_sum = bool(rewards.targets) or is_file, len(rewards.targets) > 1
+    has_reward = bool(rewards.targets) or is_file
     least = (keep or 1) * (2 if kind == "preference" else 1)
     check_needs(
         ("--keep", keep is not None, "--reward", has_reward),
-        ("--min-reward", threshold is not None, "--reward", has_reward),
+        ("--min-reward", flags.min_reward is not None, "--reward", has_reward),
         (f"--format {kind}", kind != "rollouts", "--reward", has_reward),
-        (
-            "--keep with several rewards",
-            keep and is_sum,
-            "--min-reward, a threshold for their sum or NAME=VALUE for one of them",
-            threshold is not None,
-        ),
         (_VOTE, rewards.is_vote, _FIXED_NUMBER, n > 1),
         ("--no-reasoning", flags.no_reasoning, "--format sft or --format preference", kind != "rollouts"),
         ("a file of responses", is_file, "--format sft or --format preference", kind != "rollouts"),
@@ -147,16 +145,18 @@ def _selection(flags: Flags, rewards: Rewards, is_file: bool) -> DatasetSettings
         ("--format preference", kind == "preference" and not (keep or is_file), "-n 2 or more, or --keep", n >= 2),
         (f"keeping {least} responses per prompt", not is_file, f"-n {least} or more", n >= least),
     )
+    if flags.min_reward is None and (kind == "sft" or keep is not None):
+        check_single_reward(reward_parts(form_of(flags).open(file)) if file else rewards.sources, may_rank=keep is None)
     is_positive = all(each.weight > 0 for each in rewards.sources.values())
     if threshold is None and keep is not None:
         threshold = 1.0
-    elif threshold is None and kind != "rollouts" and len(rewards.targets) == 1 and is_positive:
+    elif flags.min_reward is None and kind != "rollouts" and len(rewards.targets) == 1 and is_positive:
         threshold = built_in_threshold(rewards.targets[0])
     return DatasetSettings(n, keep, threshold, kind, is_adaptive, name, not flags.no_reasoning)
 
 
 def _threshold(flags: Flags, rewards: Rewards, is_file: bool) -> tuple[str | None, float | None]:
-    if flags.min_reward is None:
+    if flags.min_reward is None or ranks_by_sum(flags):
         return None, None
     names = [*rewards.sources, *(["environment"] if flags.environment else [])]
     return threshold_of(flags.min_reward, names if names and not is_file else None)

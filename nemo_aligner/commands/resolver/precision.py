@@ -6,10 +6,11 @@ from pathlib import Path
 from omegaconf import DictConfig
 
 from nemo_aligner.common.flag_names import assigned
-from nemo_aligner.common.precision import O2, PRECISION, ROUNDING, chosen_rounding, is_bf16
+from nemo_aligner.common.precision import O2, PRECISION, ROUNDING, is_bf16
 from nemo_aligner.common.settings import value_at
 from nemo_aligner.configuration.continuing import AS_BEFORE
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
+from nemo_aligner.configuration.shared_choices import for_rounding
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.optim.settings import kind_of, rounding_obstacle
 from nemo_aligner.run.memory.sizing import OPTIMIZER
@@ -24,16 +25,10 @@ def for_precision(draft: Draft, earlier: DictConfig | None) -> Iterator[Choice]:
         yield Choice(O2, False, AS_BEFORE, Origin.RESUMED)
     elif draft[O2] != in_bf16:
         yield Choice(O2, in_bf16, "bf16 weights need master weights, and float32 weights do not")
-    if earlier is None:
-        yield Choice(ROUNDING, chosen_rounding(), "so that bf16 keeps small updates")
+    if earlier is None or rounding_obstacle(draft[PRECISION], draft[O2]):
+        yield for_rounding(draft)
     else:
         yield Choice(ROUNDING, value_at(earlier, ROUNDING), AS_BEFORE)
-
-
-def possible_rounding(draft: Draft) -> Iterator[Choice]:
-    """Yield a setting that rounds bf16 weights to nearest, if the run's precision rules out stochastic rounding."""
-    if obstacle := rounding_obstacle(draft[PRECISION], draft[O2]):
-        yield Choice(ROUNDING, "nearest", f"stochastic rounding needs {obstacle}")
 
 
 def check_resumed_precision(earlier: DictConfig, cfg: DictConfig, folder: Path) -> None:

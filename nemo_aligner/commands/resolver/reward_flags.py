@@ -12,6 +12,8 @@ from nemo_aligner.rewards.functions.process import TimeLimits
 from nemo_aligner.rewards.functions.reasoning_view import DECLARATIONS
 from nemo_aligner.rewards.names import full_target, reward_names
 
+NO_THRESHOLD = "none"  # as the value of --min-reward
+
 
 def declared_rewards(flags: Flags) -> dict[str, dict[str, Any]]:
     """Return the settings of each `--reward` by its name: `target` and, if they are given, `kwargs` and `weight`.
@@ -106,6 +108,34 @@ def check_environment_weight(weight: float | None, has_environment: bool, target
         )
     if weight == 0 and not others:
         raise ConfigError("--environment-weight 0 leaves no reward; give --reward")
+
+
+def ranks_by_sum(flags: Flags) -> bool:
+    """Return whether `--min-reward none` is given. Raises ConfigError if `--keep`, which needs a threshold, is too."""
+    is_given = str(flags.min_reward).lower() == NO_THRESHOLD and flags.min_reward is not None
+    if is_given and flags.keep is not None and not flags.rollouts:
+        raise ConfigError("--keep samples until responses reach a threshold; give --min-reward a number, or use -n")
+    return is_given
+
+
+def check_single_reward(names: Collection[str], may_rank: bool = True, file: str | None = None) -> None:
+    """Ask for `--min-reward` if there are several rewards, as their sum does not tell which responses are correct.
+
+    Args:
+        may_rank: whether the command can do without a threshold, which adaptive sampling cannot.
+        file: the file of responses that `train` would read, which cannot apply a threshold to one of its rewards.
+
+    Raises:
+        ConfigError: with the choices, if there is more than one name.
+    """
+    if len(names) < 2:
+        return
+    choices = [f"--min-reward {name}=1" for name in names]
+    by_name = f"give {' or '.join(choices)} to require that value of that reward"
+    if file is not None:
+        by_name = f"select from {file} with `megatron-rs generate` and {' or '.join(choices)}"
+    by_sum = f", or give --min-reward {NO_THRESHOLD} to rank responses by the sum alone" if may_rank else ""
+    raise ConfigError(f"there are several rewards, and only you know which one means correct; {by_name}{by_sum}")
 
 
 def threshold_of(given: str | float, names: Collection[str] | None = None) -> tuple[str | None, float]:

@@ -25,8 +25,10 @@ from nemo_aligner.commands.resolver.other_names import pointer
 from nemo_aligner.commands.resolver.response_format import schema_of, schema_of_jobs
 from nemo_aligner.commands.resolver.reward_flags import (
     check_environment_weight,
+    check_single_reward,
     declared_rewards,
     implied_limits,
+    ranks_by_sum,
     reward_options,
     threshold_of,
 )
@@ -38,7 +40,9 @@ from nemo_aligner.configuration.command_line import configuration, read_config_f
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
 from nemo_aligner.configuration.typed_text import with_escapes_read
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
+from nemo_aligner.data.reward_parts import reward_parts
 from nemo_aligner.data.settings import RESPONSE_FORMAT
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
@@ -59,6 +63,7 @@ from nemo_aligner.run.storage.run_folder import earlier_settings, generated_prom
 SAMPLES_PER_KEPT = 4
 _NUM_EMPTY_PROMPTS = 4096
 _FOLDER = "exp_manager.explicit_log_dir"
+_THRESHOLD = "model.rs.accept.at_least"
 _ADD_REWARD, _ENVIRONMENT_WEIGHT = "model.rs.environment.add_reward", "model.rs.environment.reward_weight"
 
 
@@ -162,6 +167,7 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     if model_settings.rs.environment.target and model_settings.data.data_impl != "rollouts":
         request = _completed_by_environment(request)
     _check_inputs(request)
+    _check_threshold(request, flags)
     targets = [reward.target or "server" for reward in function_sections(draft.values.model.rs).values()]
     check_environment_weight(flags.environment_weight, bool(model_settings.rs.environment.target), targets)
     return request
@@ -255,10 +261,14 @@ def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
             raise ConfigError(f"--keep {flags.keep} needs at least as many samples per prompt, not -n {flags.n}")
         is_adaptive = flags.keep is not None and not any(map(is_majority_vote, flags.reward or ()))
         yield "n", BUDGET if is_adaptive else "model.rs.num_rollouts_per_prompt", flags.n
-    if flags.min_reward is not None:
+    if ranks_by_sum(flags):
+        if not flags.rollouts:  # a file's threshold follows from its lowest reward
+            yield "min_reward", _THRESHOLD, None
+            yield "min_reward", "model.rs.accept.reward", None
+    elif flags.min_reward is not None:
         names = reward_names(flags.reward) if flags.reward else None
         reward, threshold = threshold_of(flags.min_reward, names)
-        yield "min_reward", "model.rs.accept.at_least", threshold
+        yield "min_reward", _THRESHOLD, threshold
         if reward is not None and (names is None or _has_named_rewards(flags)):
             yield "min_reward", "model.rs.accept.reward", reward
     if flags.epochs is not None:
@@ -286,7 +296,7 @@ def _implied_settings(flags: Flags, request: TrainRequest) -> Iterator[Choice]:
     if flags.epochs is not None:
         yield Choice(MAX_STEPS, -1, "--epochs", Origin.IMPLIED)
     if flags.keep is not None and model.data.data_impl != "rollouts":
-        yield Choice("model.rs.accept.at_least", 1.0, "--keep", Origin.IMPLIED)
+        yield Choice(_THRESHOLD, 1.0, "--keep", Origin.IMPLIED)
         if not any(map(is_majority_vote, flags.reward or [model.rs.reward.target or ""])):
             yield Choice(BUDGET, _budget(flags.keep, request.earlier), "--keep", Origin.IMPLIED)
 
@@ -406,21 +416,42 @@ def _completed_by_environment(request: TrainRequest) -> TrainRequest:
 def _data(flags: Flags, of_file: dict, draft: Draft) -> Data:
     if flags.prompts and flags.rollouts:
         raise ConfigError("give either --prompts and --reward, or --rollouts")
-    trained: Any = draft.settings.model.data.data_prefix or value_at(of_file, "model.data.data_prefix")
-    validation = None
-    if isinstance(trained, Mapping):
-        trained, validation = trained.get("train"), trained.get("validation")
-        section = value_at(of_file, "model.data") or {}
-        if validation == trained and section.get("data_impl") == "rollouts" and not section.get("validation_impl"):
-            validation = None  # such a run has no validation set, and repeats its training files there
-    own = flags.prompts or flags.rollouts
-    files = own or _paths(trained), flags.validation or _paths(validation)
+    data_prefix = draft.settings.model.data.data_prefix or value_at(of_file, "model.data.data_prefix")
+    trained, validation = files_in(data_prefix, value_at(of_file, "model.data") or {})
+    files = flags.prompts or flags.rollouts or trained, flags.validation or validation
     return Data(*files, flags.sft_epochs, flags.updates, "sft_epochs" in flags.given or flags.sft_epochs > 0)
+
+
+def files_in(data_prefix: Any, section: Mapping) -> tuple[list[str], list[str]]:
+    """Return the training files and the validation files of a `data_prefix`. `section` is its `model.data`."""
+    if not isinstance(data_prefix, Mapping):
+        return _paths(data_prefix), []
+    trained = _paths(data_prefix.get("train"))
+    validation = _paths(data_prefix.get("validation"))
+    if validation == trained and section.get("data_impl") == "rollouts" and not section.get("validation_impl"):
+        return trained, []  # such a run has no validation set, and repeats its training files there
+    return trained, validation
 
 
 def _paths(files: Iterable[object] | str | None) -> list[str]:
     """Return the file paths in a `data_prefix` value as a list, without the weights of a blend."""
     return [files] if isinstance(files, str) else [path for path in files or () if isinstance(path, str)]
+
+
+def _check_threshold(request: TrainRequest, flags: Flags) -> None:
+    """Raise ConfigError if a new run would select by several rewards, and the user has not said which means correct."""
+    draft = request.draft
+    model = draft.settings.model
+    # The null in a config file was not meant for the rewards of the flags.
+    is_given = draft.origin(_THRESHOLD) is Origin.COMMAND_LINE or (draft.is_given(_THRESHOLD) and not flags.reward)
+    if is_given or flags.min_reward is not None or model.rs.accept.at_least is not None or request.earlier is not None:
+        return
+    if model.data.data_impl != "rollouts":
+        check_single_reward(list(model.rs.rewards or ()))
+        return
+    form = RecordForm.of(draft.values.model.data)
+    for path in request.data.trained:
+        check_single_reward(reward_parts(form.open(path)), file=path)
 
 
 def _check_inputs(request: TrainRequest) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from omegaconf import DictConfig
 
+from nemo_aligner.checkpoint.archive_step import OF_STEP, RUN_STEP
 from nemo_aligner.common.settings import value_at
 from nemo_aligner.convert.card_metadata import OUR_FACTS, SOURCE_CARD
 from nemo_aligner.convert.carried import Carried
@@ -35,7 +36,7 @@ def training_facts(trained: DictConfig) -> dict[str, Any]:
     carried = Carried.of_config(trained)
     return {
         "method": _method(trained),
-        "scores": json.loads(trained.get(SCORES) or "[]") if prompt else [],
+        "scores": _scores(trained) if prompt else [],
         "sampling": suggested_sampling(trained),
         "needs": None if prompt is None else [*prompt.parts(), *prompt.obstacles, *prompt.remarks],
         **({"reward": reward} if reward else {}),
@@ -43,6 +44,13 @@ def training_facts(trained: DictConfig) -> dict[str, Any]:
         **({"stop_strings": carried.stop_strings} if carried.stop_strings else {}),
         **({"columns": carried.columns} if carried.columns else {}),
     }
+
+
+def _scores(trained: DictConfig) -> list[str]:
+    scores = json.loads(trained.get(SCORES) or "[]")
+    if scores and value_at(trained, OF_STEP) is not None and value_at(trained, RUN_STEP) is not None:
+        scores.append("This is the run's best step, so its gain was selected on these prompts")
+    return scores
 
 
 def _method(trained: DictConfig) -> str:

@@ -72,7 +72,7 @@ def build_train_valid_test_datasets(
     if not isinstance(data_prefix, Mapping):
         parts = open_parts(data_prefix, data_impl, cfg.data)
         files = [part.rows for part in parts]
-        splits = split_files(files, cfg.data, splits_string, seed)
+        splits = split_files(files, cfg.data, splits_string)
         chosen = [[(file, rows) for rows in split] for file, split in zip(files, splits, strict=True)]
         if kept is not None and data_impl in JSON:
             chosen = kept.restored(files, splits, cfg.data)
@@ -277,8 +277,10 @@ def build_dataloader(
         )
     if not use_random_sampler and len(dataset) <= gbs - mbs * data_parallel_size:  # more than a batch is missing
         note(f"the validation set has {len(dataset)} prompts, fewer than the {gbs} of a pass; all are used")
-    seed = None if DataSettings.view(cfg.model.data).in_order else cfg.model.seed
-    sampler_class = partial(RandomBatchSampler, seed=seed) if use_random_sampler else SequentialBatchSampler
+    settings = DataSettings.view(cfg.model.data)
+    seed = None if settings.in_order else cfg.model.seed
+    for_training = partial(RandomBatchSampler, seed=seed, pads_last_step=not settings.drop_last)
+    sampler_class = for_training if use_random_sampler else SequentialBatchSampler
     num_workers = cfg.model.data.num_workers
     loader = DataLoader(
         dataset,

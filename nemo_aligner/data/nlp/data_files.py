@@ -68,7 +68,7 @@ def scored_paths(data: DictConfig) -> list[str]:
     return [*dict.fromkeys(path for files in lists for _, path in _weights_and_paths(files))]
 
 
-def count_split_prompts(data: DictConfig, seed: int) -> tuple[int, int]:
+def count_split_prompts(data: DictConfig) -> tuple[int, int]:
     """How many prompts are to be trained on, and held out for validation, without a tokenizer. Errors as above."""
     if isinstance(data.data_prefix, Mapping):
         trained, measured = (
@@ -77,7 +77,7 @@ def count_split_prompts(data: DictConfig, seed: int) -> tuple[int, int]:
         by_split = without_validation_prompts(trained, measured, data), measured
         return tuple(sum(len(part.documents) for part in parts) for parts in by_split)
     parts = open_parts(data.data_prefix, data.data_impl, data)
-    splits = split_files([part.rows for part in parts], data, data.splits_string, seed)
+    splits = split_files([part.rows for part in parts], data, data.splits_string)
     return tuple(sum(len(split[i]) for split in splits) for i in (0, 1))
 
 

@@ -7,6 +7,7 @@ import math
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
+from itertools import zip_longest
 from pathlib import Path
 
 import numpy as np
@@ -25,6 +26,8 @@ _VERSIONS = "versions.json"
 _SYSTEM_PROMPT = "system_prompt.json"  # the one that the files have got
 _SPLITS = ("train", "validation", "test")
 _ENCODER = json.JSONEncoder(sort_keys=True)
+# With another salt, a run would validate on prompts that the runs before it were trained on.
+_SALT = (1234).to_bytes(8, "big")
 
 Split = tuple[np.ndarray, np.ndarray, np.ndarray]  # rows of a file for training, validation and test
 
@@ -53,7 +56,7 @@ def split_rows(splits_string: str | None, num_rows: int) -> list[np.ndarray]:
     return np.split(np.arange(num_rows), bounds)
 
 
-def split_files(files: Sequence, data: DictConfig, splits_string: str | None, seed: int) -> list[Split]:
+def split_files(files: Sequence, data: DictConfig, splits_string: str | None) -> list[Split]:
     """The split of each file of a list, as `model.data` has it.
 
     Raises:
@@ -68,7 +71,7 @@ def split_files(files: Sequence, data: DictConfig, splits_string: str | None, se
         raise ValueError(
             f"model.data.held_out={held_out} and splits_string={splits_string} exclude each other; set one"
         )
-    return _sample_held_out(files, held_out, seed, RecordForm.of(data).system_prompt)
+    return _sample_held_out(files, held_out, RecordForm.of(data).system_prompt)
 
 
 def _last_turns(file: Sequence) -> np.ndarray:
@@ -83,8 +86,8 @@ def _split_in_order(file: Sequence, splits_string: str | None) -> Split:
     return tuple(np.split(rows, starts[[len(train), len(train) + len(validation)]]))
 
 
-def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str | None) -> list[Split]:
-    """Hold out `count` different prompts, which only the seed and their content determine, and nothing for the test.
+def _sample_held_out(files: Sequence, count: int, system_prompt: str | None) -> list[Split]:
+    """Hold out `count` different prompts, which only their content determines, and nothing for the test.
 
     Prompts that are equal to a held-out one are left out of the training. The turns of a conversation are held out
     together, so the last conversation may add a few prompts to `count`.
@@ -92,7 +95,7 @@ def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str 
     Raises:
         ValueError: if that leaves nothing to train on.
     """
-    digests = [digests_of(file, seed, system_prompt) for file in files]
+    digests = [digests_of(file, system_prompt) for file in files]
     different = np.unique(np.concatenate(digests))
     if count >= len(different):
         raise ValueError(f"model.data.held_out={count} must be less than the {len(different)} different prompts")
@@ -115,10 +118,10 @@ def _sample_held_out(files: Sequence, count: int, seed: int, system_prompt: str 
 
 
 @functools.lru_cache(maxsize=16)  # a run needs them to check its configuration, and to build its data
-def digests_of(file: Sequence[dict], seed: int, system_prompt: str | None) -> np.ndarray:
+def digests_of(file: Sequence[dict], system_prompt: str | None) -> np.ndarray:
     """A number for the content of each prompt of a file, as in `_digests`."""
     records = file.prompts_alone() if isinstance(file, PromptFile) else file
-    return _digests(counting(records, "looking for duplicate prompts", len(file)), seed, system_prompt)
+    return _digests(counting(records, "looking for duplicate prompts", len(file)), system_prompt)
 
 
 def is_among(file: Sequence[dict], others: Iterable[Sequence[dict]]) -> np.ndarray:
@@ -130,7 +133,7 @@ def is_among(file: Sequence[dict], others: Iterable[Sequence[dict]]) -> np.ndarr
 def _digests_as_read(file: Sequence[dict]) -> np.ndarray:
     """Return digests that include the run's template variables, which a file of responses cannot leave out."""
     records = file.read(range(len(file))) if isinstance(file, PromptFile) else file
-    return _digests(map(_as_text, counting(records, "looking for validation prompts", len(file))), 0, None)
+    return _digests(map(_as_text, counting(records, "looking for validation prompts", len(file))), None)
 
 
 def _as_text(record: dict) -> dict:
@@ -141,11 +144,10 @@ def _as_text(record: dict) -> dict:
     return {key: value for key, value in record.items() if key != "messages"} | {"text": messages[0]["content"]}
 
 
-def _digests(records: Iterable[dict], seed: int, system_prompt: str | None) -> np.ndarray:
-    """uint64, evenly distributed; another seed gives others."""
-    salt = seed.to_bytes(8, "big")
+def _digests(records: Iterable[dict], system_prompt: str | None) -> np.ndarray:
+    """Return a number for the content of each prompt, as evenly distributed uint64."""
     texts = (content_of(record, system_prompt).encode() for record in records)
-    digests = (blake2b(text, digest_size=8, salt=salt).digest() for text in texts)
+    digests = (blake2b(text, digest_size=8, salt=_SALT).digest() for text in texts)
     return np.array([int.from_bytes(digest, "big") for digest in digests], np.uint64)
 
 
@@ -155,7 +157,7 @@ def _other_rows(files: Sequence[PromptFile], held_out: Sequence[dict], system_pr
     A prompt that no file has is recognized by its system and user messages, since an edit or a corrected reader may
     have changed only its tools or its calls.
     """
-    digests, of_held_out = [digests_of(file, 0, system_prompt) for file in files], _digests(held_out, 0, system_prompt)
+    digests, of_held_out = [digests_of(file, system_prompt) for file in files], _digests(held_out, system_prompt)
     is_found = np.isin(of_held_out, np.concatenate(digests))
     missing = {_question_key(each, system_prompt) for each, found in zip(held_out, is_found, strict=True) if not found}
     others = [np.flatnonzero(~np.isin(of_file, of_held_out)) for of_file in digests]
@@ -183,6 +185,16 @@ def _decoded(content: str) -> str:
         if isinstance(value := json.loads(content), str | list):
             return _decoded(as_chat([{"role": "user", "content": value}])[0]["content"])
     return content
+
+
+def kept_folder(run: Path) -> Path:
+    """Return the folder in which a run keeps the prompts that it holds out."""
+    return run / "rollouts" / "held_out"
+
+
+def count_kept(run: Path) -> int:
+    """Return the number of validation prompts that a run keeps; 0 if it keeps none."""
+    return sum(path.read_bytes().count(b"\n") for path in kept_folder(run).glob("validation*.jsonl"))
 
 
 class KeptPrompts:
@@ -227,15 +239,15 @@ class KeptPrompts:
             self._write(held_out, prompt)
             return chosen
         kept = [[self._kept(_name(split, number), form) for split in _SPLITS[1:]] for number in range(len(files))]
-        before = [_digests(_as_in_file(file), 0, prompt).tolist() for of_file in kept for file in of_file]
+        before = [_digests(_as_in_file(file), prompt).tolist() for of_file in kept for file in of_file]
         records = (_as_in_file(file).read(rows) for of_file in chosen for file, rows in of_file[1:])
-        now = [_digests(each, 0, prompt).tolist() for each in records]
+        now = [_digests(each, prompt).tolist() for each in records]
         if before == now:
             return chosen
         note(
-            f"{', '.join(file.path for file in files)}: changed since the run began, or this version reads it "
-            f"differently; the original validation set (in {self._folder}) stays held out, and all other prompts are "
-            "trained on"
+            f"{', '.join(file.path for file in files)}: changed since the run began, or this version reads or "
+            f"splits it differently; the original validation set (in {self._folder}) stays held out, and all "
+            "other prompts are trained on"
         )
         trained = _other_rows(files, [x for of_file in kept for file in of_file for x in _as_in_file(file)], prompt)
         return [
@@ -266,8 +278,9 @@ class KeptPrompts:
             versions = {path: file.fingerprint for path, file in by_path.items()}
             self._write({key: whole[name][number] for key, (name, number) in held_out.items()}, prompt, versions)
             return whole
-        before = json.loads((self._folder / _VERSIONS).read_text())
-        changed = [path for path in by_path if by_path[path].fingerprint_like(before.get(path)) != before.get(path)]
+        before = json.loads((self._folder / _VERSIONS).read_text()).values()  # in order, as the files may have moved
+        pairs = zip_longest(by_path.values(), list(before)[: len(by_path)])
+        changed = [file.path for file, version in pairs if file.fingerprint_like(version) != version]
         if not changed:
             return whole
         note(

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 import torch
 
 from nemo_aligner.common.flag_names import named
+from nemo_aligner.common.tensors import round_up
 
 
 class PaddingRow(int):
@@ -63,7 +64,8 @@ class _BatchSampler:
 
 class RandomBatchSampler(_BatchSampler):
     """Training: every epoch has total_samples // global_batch_size full steps under its own permutation of all rows, or
-    without a seed in their order.
+    without a seed in their order. With `pads_last_step`, the remaining rows make one more step, which is filled up with
+    `PaddingRow`s.
 
     Epoch and position depend only on `consumed_samples`, and the permutation only on seed and epoch, so the rows of a
     step, also after resuming, are the same for every data-parallel size and micro-batch size. An iterator ends with the
@@ -71,11 +73,12 @@ class RandomBatchSampler(_BatchSampler):
     workers prefetch ahead of the trainer) and may be set before an iterator is created.
     """
 
-    def __init__(self, *args, seed: int | None, **kwargs):
+    def __init__(self, *args, seed: int | None, pads_last_step: bool = False, **kwargs):
         """Raises ValueError if the dataset is smaller than a step, RuntimeError if `drop_last` is off with runs of
         more than one row (the incomplete last step could not be distributed evenly)."""
         super().__init__(*args, **kwargs)
         self.seed = seed
+        self.pads_last_step = pads_last_step
         if not self.drop_last and self.micro_batch_size * self.data_parallel_size > 1:
             raise RuntimeError(
                 f"drop_last=False needs micro-batch size * data-parallel size = 1, not {self.micro_batch_size} * "
@@ -83,6 +86,8 @@ class RandomBatchSampler(_BatchSampler):
             )
         incomplete_step = self.total_samples % self.global_batch_size if self.drop_last else 0
         self._rows_per_epoch = self.total_samples - incomplete_step
+        if pads_last_step:
+            self._rows_per_epoch = round_up(self.total_samples, self.global_batch_size)
         if self._rows_per_epoch == 0:
             raise ValueError(
                 f"the training set has {self.total_samples} prompts, fewer than one step of {self.global_batch_size}; "
@@ -104,6 +109,8 @@ class RandomBatchSampler(_BatchSampler):
         order = epoch_order(self.total_samples, self.seed, epoch)[: self._rows_per_epoch]
         for start in range(offset, self._rows_per_epoch, self._run_size):
             run = order[start : start + self._run_size].tolist()
+            if self.pads_last_step:
+                run += [PaddingRow(0)] * (self._run_size - len(run))
             # Counted before yielding: the iterator may not be advanced again after the last batch of an epoch.
             self.consumed_samples += len(run)
             yield self._share_of_rank(run)

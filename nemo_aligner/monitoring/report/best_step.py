@@ -11,6 +11,7 @@ import yaml
 from nemo_aligner.checkpoint.archive_step import RUN_STEP, step_of_archive
 from nemo_aligner.common.terminal import INDENT
 from nemo_aligner.common.words import step_name
+from nemo_aligner.monitoring.report.paired_test import scores_lower
 from nemo_aligner.monitoring.report.scores import PASSES, SURE, mean_and_error, problems_of, with_error
 
 _STEP = re.compile(r"\bstep=(\d+)")
@@ -29,13 +30,22 @@ def best_checkpoint(run: Path) -> Path | None:
     return max(ranked, key=lambda path: ranked[path], default=None)
 
 
+def best_step_in_archive(run: Path, last_step: int) -> int | None:
+    """Return the step of the model in a run's archive, if it was written as the best one; otherwise None.
+
+    The result is None too if the run has continued since, up to `last_step`.
+    """
+    archive = run / "checkpoints" / f"{_settings_of(run).get('exp_manager', {}).get('name')}.nemo"
+    if not archive.is_file() or (step := step_of_archive(archive)) is None:
+        return None
+    has_continued = (step_of_archive(archive, RUN_STEP) or 0) < last_step
+    return None if has_continued else step
+
+
 def until_handed_over(run: Path, heldout: pd.DataFrame) -> pd.DataFrame:
     """Return the validations up to that of the model in a finished run's archive, which may be the best one."""
-    archive = run / "checkpoints" / f"{_settings_of(run).get('exp_manager', {}).get('name')}.nemo"
-    if heldout.empty or not archive.is_file() or (step := step_of_archive(archive)) is None:
-        return heldout
-    has_continued = (step_of_archive(archive, RUN_STEP) or 0) < heldout.step.max()
-    return heldout if has_continued else heldout[heldout.step <= step]
+    step = None if heldout.empty else best_step_in_archive(run, heldout.step.max())
+    return heldout if step is None else heldout[heldout.step <= step]
 
 
 def sft_steps_of(run: Path) -> int:
@@ -88,11 +98,16 @@ def best_in_words(run: Path, heldout: pd.DataFrame, num_sft_steps: int = 0) -> l
     if change == 0:
         is_low = ", which is no better than the start" if start >= rewards[best] else ""
         return [f"best       {name} and the last step tie, with a reward of {rewards[best]:.3f}{is_low}"]
+    comparison = (
+        f"best       {name}, reward {rewards[best]:.3f}; the last step differs by {with_error(change, error, '+')}"
+    )
+    if best_step_in_archive(run, last) == best:  # the verdict says what to make of its score
+        return [comparison, f"{INDENT}the run hands over {name}"]
     caution = "was selected on these prompts, so its score is a little optimistic"
     if start >= rewards[best]:
         caution = "is no better than the start"
     return [
-        f"best       {name}, reward {rewards[best]:.3f}; the last step differs by {with_error(change, error, '+')}",
+        comparison,
         f"{INDENT}{name} {caution}",
         *([f"{INDENT}to use {name}, give {run} as the model of convert, generate or evaluate"] if kept else []),
     ]
@@ -172,8 +187,11 @@ def reasons_to_continue(heldout: pd.DataFrame, num_seen: int, num_prompts: int, 
     if not heldout.empty:
         of_step, last = dict(list(heldout.groupby("step"))), heldout.step.max()
         best = max(of_step, key=lambda step: np.nan_to_num(of_step[step].reward.mean(), nan=-np.inf))
-        change, error = difference(of_step[best], of_step[last])
-        if change < -SURE * error or (of_step[last].reward == PASSES).all() or (heldout.reward == 0).all():
+        if (
+            scores_lower(of_step[last], of_step[best])
+            or (of_step[last].reward == PASSES).all()
+            or (heldout.reward == 0).all()
+        ):
             return []
         if of_step[last].reward.mean() < of_step[min(of_step)].reward.mean():
             return []

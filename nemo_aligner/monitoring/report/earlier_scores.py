@@ -29,6 +29,15 @@ def set_scores_aside(run: Path, step: int, resumed_from: Path) -> Path:
     return folder
 
 
+def earlier_folders(run: Path) -> list[Path]:
+    """Return the folders of a run's earlier scores, the latest first."""
+    return sorted((run / EARLIER_SCORES).glob("step_[0-9]*"), key=_step_of, reverse=True)
+
+
 def first_comparable_step(run: Path) -> int:
     """Return the step since which a run has had today's reward and validation set."""
-    return max((int(path.name.removeprefix("step_")) for path in (run / EARLIER_SCORES).glob("step_[0-9]*")), default=0)
+    return max(map(_step_of, earlier_folders(run)), default=0)
+
+
+def _step_of(folder: Path) -> int:
+    return int(folder.name.removeprefix("step_"))

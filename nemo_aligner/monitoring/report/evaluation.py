@@ -22,6 +22,7 @@ from nemo_aligner.monitoring.report.confusion import MODELS_SIDE_BY_SIDE, labels
 from nemo_aligner.monitoring.report.run_files import rollout_table, texts_of, with_labels
 from nemo_aligner.monitoring.report.scores import LEGEND, PASSES, comparison, count_in_words, first_and_last
 from nemo_aligner.monitoring.report.verdict import collapses_of_models
+from nemo_aligner.sampling.failure import passing_threshold
 
 NOTES = "evaluation.yaml"
 THRESHOLD = "min_reward"  # its key in the notes, unless it is `PASSES`
@@ -64,10 +65,14 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
 
 
 def threshold_of(models: Mapping[str, pd.DataFrame], notes: Mapping) -> float | None:
-    """Return the lowest reward that passes in an evaluation; None if none was given and rewards are not just 0 or 1."""
-    threshold = notes.get(THRESHOLD, PASSES)
-    is_binary = all(each.reward.dropna().isin((0, PASSES)).all() for each in models.values())
-    return PASSES if threshold is None and is_binary else threshold
+    """Return the lowest reward that passes in an evaluation; None if none was given and rewards have over two values.
+
+    With more values, the share of responses above the lowest one would not be a pass rate.
+    """
+    if (threshold := notes.get(THRESHOLD, PASSES)) is not None:
+        return threshold
+    rewards = {reward for rollouts in models.values() for reward in rollouts.reward.dropna().unique().tolist()}
+    return passing_threshold(rewards) if len(rewards) <= 2 else None
 
 
 def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:

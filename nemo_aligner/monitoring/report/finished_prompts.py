@@ -10,7 +10,8 @@ import pandas as pd
 from nemo_aligner.common.terminal import INDENT
 from nemo_aligner.common.words import counted
 from nemo_aligner.monitoring.report.best_step import difference, rate_flag_of
-from nemo_aligner.monitoring.report.scores import SURE, first_and_last, with_error
+from nemo_aligner.monitoring.report.paired_test import scores_lower
+from nemo_aligner.monitoring.report.scores import first_and_last, with_error
 
 _LARGE_CHANGE = 0.1  # of the share of finished responses
 _LOWER = 3  # the advised learning rate is the run's, divided by this
@@ -36,9 +37,10 @@ def worse_when_finished(run: Path, heldout: pd.DataFrame) -> list[str]:
     """Return a warning with its remedy if the reward of `finished_in_words` has fallen significantly; else no line."""
     if (both := _finished_both_times(heldout)) is None or both[0].empty:
         return []
-    change, error = difference(*both)
-    if not change < -SURE * error:
+    before, after = both
+    if not scores_lower(after, before):
         return []
+    change, error = difference(before, after)
     flag, rate = rate_flag_of(run)
     lower = f"a lower rate, such as {flag} {rate / _LOWER:.0e}" if rate else f"a lower {flag}"
     return [

@@ -18,12 +18,13 @@ from nemo_aligner.monitoring.report.earlier_scores import first_comparable_step
 from nemo_aligner.monitoring.report.evaluation import LABEL_SET, read_evaluation, read_notes, scores
 from nemo_aligner.monitoring.report.example import Example
 from nemo_aligner.monitoring.report.finished_prompts import finished_in_words, worse_when_finished
+from nemo_aligner.monitoring.report.result import verdict_in_words
 from nemo_aligner.monitoring.report.run_files import GREEDY, PAGE, read_metrics, read_rollouts, read_warnings
 from nemo_aligner.monitoring.report.scores import GREEDY_LEGEND, changes
 from nemo_aligner.monitoring.report.shown import shown_prompts, validations
 from nemo_aligner.monitoring.report.snippet import usage_section
 from nemo_aligner.monitoring.report.validation_loss import losses_in_words, read_losses
-from nemo_aligner.monitoring.report.verdict import before_and_after, collapse_of_run, collapses_of_models, no_gain
+from nemo_aligner.monitoring.report.verdict import before_and_after, collapse_of_run, collapses_of_models
 from nemo_aligner.rewards.names import short_name
 
 
@@ -85,7 +86,7 @@ def _of_run(run: Path) -> dict:
         "verdict": [
             *worse_when_finished(run, heldout),
             *collapse_of_run(heldout),
-            *no_gain(kept),
+            *verdict_in_words(run, heldout),
             *losses_in_words(losses),
             *warnings,
         ],

@@ -59,7 +59,11 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     validated greedily, the column `greedy`: the reward of the greedy response to that prompt at that step, or NaN.
     With several rewards, `greedy_<name>` has the same for each.
     """
-    folder = run / "rollouts"
+    return read_log(run / "rollouts", split)
+
+
+def read_log(folder: Path, split: str) -> pd.DataFrame:
+    """Return the table of `read_rollouts` from any folder with logs, such as one of a run's earlier scores."""
     columns, labels = read_references(folder)
     rollouts = rollout_table(sorted(folder.glob(f"{split}_rank*.jsonl")), columns)
     if rollouts.empty:
@@ -71,7 +75,7 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     rollouts = rollouts.sort_values(["step", "prompt", "number"], ignore_index=True)
     if split != "val":
         return rollouts
-    if not (greedy := read_rollouts(run, GREEDY)).empty:
+    if not (greedy := read_log(folder, GREEDY)).empty:
         names = {name: name.replace("reward", GREEDY, 1) for name in reward_names(greedy) if _DETAIL not in name}
         means = greedy.groupby(["step", "prompt"])[[*names]].mean().rename(columns=names)
         rollouts = rollouts.join(means, on=["step", "prompt"])

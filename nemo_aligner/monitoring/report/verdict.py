@@ -11,11 +11,10 @@ from nemo_aligner.common.terminal import INDENT
 from nemo_aligner.common.words import counted
 from nemo_aligner.data.chat.reasoning import SFT_ENDS_REASONING, without_reasoning
 from nemo_aligner.errors import one_line
-from nemo_aligner.monitoring.report.best_step import difference
 from nemo_aligner.monitoring.report.confusion import FEWEST_OF_A_LABEL, listed
 from nemo_aligner.monitoring.report.references import short_form
 from nemo_aligner.monitoring.report.run_files import texts_of
-from nemo_aligner.monitoring.report.scores import PASSES, SURE, first_and_last, with_error
+from nemo_aligner.monitoring.report.scores import PASSES, first_and_last
 
 _REMEDY = (
     "start another run that first teaches the reference answers, or does so for longer, as with --sft-epochs 1 or 3; "
@@ -133,17 +132,6 @@ def collapse_of_run(heldout: pd.DataFrame) -> list[str]:
     ):
         lines += [f"caution    the last step's model {found}", f"{INDENT}{advice}{of_reasoning}"] if found else []
     return lines
-
-
-def no_gain(heldout: pd.DataFrame) -> list[str]:
-    """Return a warning line if the last validation is not significantly better than the one before training."""
-    if (both := first_and_last(heldout)) is None or heldout.step.min() > 0:
-        return []
-    change, error = difference(*both)
-    if pd.isna(change) or change > SURE * error:
-        return []
-    finding = "is worse than" if change < -SURE * error else "is not measurably better than"
-    return [f"result     the trained model {finding} the start: reward {with_error(change, error, '+')}"]
 
 
 def collapses_of_models(models: Mapping[str, pd.DataFrame]) -> Iterator[str]:

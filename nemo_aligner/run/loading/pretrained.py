@@ -154,6 +154,11 @@ def converting_meanwhile(model: str | Path, options: ModelOptions, precision: st
             conversion.result()
 
 
+def has_kept_archive(model: str, run: Path) -> bool:
+    """Return whether a run has its own converted copy of the model of that name."""
+    return _kept_archive(model, run).exists()
+
+
 def is_same_model(first: str, second: str, run: Path) -> bool:
     """Whether two names stand for one model in a run. Either may be the path of the run's converted copy."""
     paths = [{Path(model).resolve(), _kept_archive(model, run).resolve()} for model in (first, second)]

@@ -68,10 +68,9 @@ class Claim:
         ConfigError: on entering, if the folder cannot be created or another command is using it.
     """
 
-    outputs: Outputs
-
     def __init__(self, folder: Path, record: Path, flag: str):
         self.folder, self._record, self._flag = folder, record, flag
+        self.outputs = Outputs(record)
         self.is_accepted = False
         self._descriptor: int | None = None
         self._created: list[Path] = []
@@ -81,7 +80,7 @@ class Claim:
             lock = self.folder / LOCK
             self._created = [path for path in (lock, *lock.parents) if not os.path.lexists(path)]
             self._descriptor = lock_folder(self.folder, self._flag)
-        self.outputs = Outputs(self._record)
+        self.outputs = Outputs(self._record)  # another command may have changed it until the lock was taken
         return self
 
     def claim_output(self, path: Path) -> None:

@@ -26,7 +26,13 @@ from omegaconf.errors import OmegaConfBaseException
 from nemo_aligner.common import migration
 from nemo_aligner.common.disk import DISK_IS_FULL
 from nemo_aligner.common.settings import value_at
-from nemo_aligner.common.stored_files import read_record, workspace, write_atomically, write_record
+from nemo_aligner.common.stored_files import (
+    INPUTS_FORMAT,
+    read_numbered_record,
+    workspace,
+    write_atomically,
+    write_record,
+)
 from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.convert.export.options import DEFAULT_EXPORT, ExportOptions
 from nemo_aligner.distributed.launch.launcher import is_first_process
@@ -72,6 +78,13 @@ def earlier_settings(folder: Path) -> DictConfig | None:
     return cfg
 
 
+def stored_inputs(folder: Path) -> tuple[int, dict[str, Any]]:
+    """Return the format number and the record of the code and data with which a run's newest weights were trained."""
+    if not _has_weights(folder):
+        return INPUTS_FORMAT, {}
+    return read_numbered_record(folder / _STATE / _INPUTS, INPUTS_FORMAT)
+
+
 def saved_settings(folder: Path) -> Path | None:
     """Return the path of the YAML file that resumes the run in `folder` when it is passed to `--config`.
 
@@ -115,7 +128,7 @@ class RunFolder(Claim):
         try:
             self._files_before = self._prepared_files()
             for name in (_INPUTS, _PENDING):  # refuses a later format while nothing has changed
-                read_record(self._state / name)
+                read_numbered_record(self._state / name, INPUTS_FORMAT)
             self._check_names_are_free()
             if is_first_process():
                 _check_can_rename(self.folder)
@@ -138,10 +151,6 @@ class RunFolder(Claim):
         """The path of the run's settings: next to the run's folder, or inside it if a user's file has that name."""
         return self._copy if self._owns_copy() else self._state / _SETTINGS
 
-    def earlier_inputs(self) -> dict[str, object]:
-        """Return what identifies the code and the data with which the run's newest weights were trained."""
-        return migration.upgraded_inputs(read_record(self._state / _INPUTS)) if _has_weights(self.folder) else {}
-
     def begin(self, settings: str, inputs: Mapping[str, object], step: int, saves_again: bool = False) -> None:
         """Mark the checks of this launch of the run as passed, and record its `settings` (YAML text) and its `inputs`.
 
@@ -154,7 +163,7 @@ class RunFolder(Claim):
             self.weights_saved(step)  # an earlier launch may have been killed just after a checkpoint
             after_step = step - saves_again if _has_weights(self.folder) else -1
             pending = {"after_step": after_step, "settings": settings, "inputs": dict(inputs)}
-            write_record(self._state / _PENDING, pending, is_private=True)
+            write_record(self._state / _PENDING, pending, INPUTS_FORMAT, is_private=True)
             self.weights_saved(step - saves_again)
 
     def weights_saved(self, step: int | None = None) -> None:
@@ -167,14 +176,16 @@ class RunFolder(Claim):
         Args:
             step: the step of the saved weights; None at the end of a run, whose archive is always from this launch.
         """
-        pending = read_record(self._state / _PENDING) if is_first_process() else {}
+        if not is_first_process():
+            return
+        number, pending = read_numbered_record(self._state / _PENDING, INPUTS_FORMAT)
         if not pending or (step is not None and step <= pending["after_step"]):
             return
         text, is_private = self._with_header(pending["settings"]), has_options(yaml.safe_load(pending["settings"]))
         if self._owns_copy():
             write_atomically(self._copy, text, is_private)
         write_atomically(self._state / _SETTINGS, text, is_private)
-        write_record(self._state / _INPUTS, pending["inputs"])
+        write_record(self._state / _INPUTS, pending["inputs"], number)
         (self._state / _PENDING).unlink()
 
     @property

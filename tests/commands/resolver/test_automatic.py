@@ -53,7 +53,7 @@ def test_batches_of_a_resumed_run_change_only_if_they_no_longer_divide_a_step(ch
 
 def test_all_prompts_of_a_file_to_measure_on_are_used(chosen):
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"]))
-    assert count_split_prompts(cfg.model.data, 1) == (40, 11)
+    assert count_split_prompts(cfg.model.data) == (40, 11)
     assert cfg.model.rs.num_val_samples >= 11 and cfg.model.data.held_out is None
     with pytest.raises(ConfigError, match="--validation is the whole validation set"):
         chosen(Data(["train.jsonl"], ["val.jsonl"]), "model.data.held_out=3")
@@ -63,7 +63,7 @@ def test_all_prompts_of_a_file_to_measure_on_are_used(chosen):
 def test_validation_prompts_do_not_count_as_training_prompts(chosen, impl):
     Path("both.jsonl").write_text(Path("val.jsonl").read_text() + '{"text": "train 3", "answer": "b"}\n')
     cfg = chosen(Data(["train.jsonl"], ["both.jsonl"]), f"model.data.data_impl={impl}")
-    assert count_split_prompts(cfg.model.data, 1) == (39, 12)
+    assert count_split_prompts(cfg.model.data) == (39, 12)
     with pytest.raises(ConfigError, match="all training prompts are validation prompts too"):
         chosen(Data(["train.jsonl"], ["train.jsonl"]), f"model.data.data_impl={impl}")
 
@@ -71,12 +71,12 @@ def test_validation_prompts_do_not_count_as_training_prompts(chosen, impl):
 def test_a_question_is_recognized_as_raw_text_and_as_a_chat(chosen):
     Path("chats.jsonl").write_text('{"question": "train 3", "answer": "b"}\n')
     cfg = chosen(Data(["train.jsonl"], ["chats.jsonl"]))
-    assert count_split_prompts(cfg.model.data, 1) == (39, 1)
+    assert count_split_prompts(cfg.model.data) == (39, 1)
 
 
 def test_responses_to_learn_from_can_be_measured_on_prompts(chosen):
     cfg = chosen(Data(["train.jsonl"], ["val.jsonl"]), "model.data.data_impl=rollouts")
-    assert count_split_prompts(cfg.model.data, 1) == (40, 11) and cfg.trainer.rs.val_check_interval == 10
+    assert count_split_prompts(cfg.model.data) == (40, 11) and cfg.trainer.rs.val_check_interval == 10
     cfg = chosen(Data(["train.jsonl"]), "model.data.data_impl=rollouts")
     assert cfg.trainer.rs.val_check_interval == 0
 

@@ -1,0 +1,22 @@
+"""Decides which responses have failed when no threshold is given. Imports neither torch nor NeMo."""
+
+import math
+from collections.abc import Iterable
+
+import numpy as np
+
+
+def passing_threshold(rewards: Iterable[float | None]) -> float | None:
+    """Return the lowest reward that is no failure, for a step or a file that has no threshold.
+
+    A response has failed if it has the lowest reward, unless all rewards are equal and positive. For example, the
+    result is 0.5 for the rewards 0, 0.5 and 1. It is 1 if all rewards are 0 or all are -1, and 0.7 if all are 0.7.
+    None and NaN are ignored, and the result is None if there is no other reward.
+    """
+    scored = {reward for reward in rewards if reward is not None and not math.isnan(reward)}
+    if not scored:
+        return None
+    lowest = min(scored)
+    # `Acceptance` compares in float32, where the next reward may equal the lowest.
+    higher = (reward for reward in sorted(scored) if np.float32(reward) > np.float32(lowest))
+    return next(higher, lowest if lowest > 0 else 1.0)
