@@ -63,6 +63,8 @@ _OF_READING = (
 )  # fmt: skip
 _OF_SAMPLING = ("max_length", "end_strings", "temperature", "use_greedy", "top_p")  # which may change the rewards
 
+_LACK_A_RESULT = "lack a response or a reward, so the scores cover only the others; correct or remove those rows"
+
 
 @ending_in_one_line()
 def evaluate(
@@ -134,8 +136,7 @@ def evaluate(
     report_failures(worst.outcomes["failed"], worst.num_prompts, "prompts", retry)
     for name, tally in tallies.items():
         tally.check_default_length(name)
-        problem = "lack a response or a reward, so the scores cover only the others; correct or remove those rows"
-        check_coverage(tally.num_incomplete, tally.num_prompts, problem)
+        check_coverage(tally.num_incomplete, tally.num_prompts, _LACK_A_RESULT)
     for responses in kept.values():
         responses.report_failures()
     report_displaced(owner.outputs)
@@ -193,6 +194,7 @@ class _KeptResponses:
             if prompt.record.get("chat_template_kwargs") is not None:
                 self._rows.setdefault(_content({**prompt.record, "chat_template_kwargs": None}), prompt.index)
         self._path, self._failed = path, set[int]()  # the prompts with a response on which the reward failed
+        self._unscored = set[int]()  # those with a response that has no reward, for any reason
         check, counts, num_null = FileCheck(path, settings.rewards.is_vote), Counter[int](), 0
         self._kept: list[tuple[Row, int]] | None = None  # the matches of a small file, which is then parsed only once
         if self._file.records.is_small:
@@ -243,6 +245,7 @@ class _KeptResponses:
                 for rollouts in scored(self._rollouts(), self._rewards, self._file.records.place):
                     num_written += len(rollouts)
                     self._failed.update(each.prompt.index for each in rollouts if SCORING_FAILED in each.details)
+                    self._unscored.update(each.prompt.index for each in rollouts if not each.is_judged)
                     for rollout in rollouts:
                         failed_grades.add(rollout.details)
                         write(as_line(rollout))
@@ -260,6 +263,7 @@ class _KeptResponses:
         """After `score`, warn of prompts that it could not score, or raise RewardError if there are too many."""
         retry = "the reward function left responses unscored; evaluate the file again once that is fixed"
         report_failures(len(self._failed), self._num_answered, f"prompts of {self._path}", retry)
+        check_coverage(len(self._unscored), self._num_answered, _LACK_A_RESULT, f"prompts of {self._path}")
 
     def _rollouts(self) -> Iterator[tuple[Row, Rollout]]:
         numbers = Counter[int]()

@@ -85,12 +85,12 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
             if running.labels:
                 show(labels_line(running.labels, form))
             warn_of_labels(running.labels, rewards.sources.values(), str(path), form, _record_of_response)
+            migration.set_aside_scores(saved)
             if not may_replace_rewards and not _is_continued(saved, environment, file, form):
                 survey.check_has_no_rewards(environment.columns)
             for line in environment.in_words():
                 show(line)
             with owner.working(rules, running):
-                migration.set_aside_scores(saved)
                 journal = _journal(saved, environment, file, form)
                 if next(journal.read(), None) is None and (num_lost := journal.num_discarded()):
                     note(f"{num_lost:,} {DISCARDED} (a changed file does that, too)")

@@ -11,6 +11,7 @@ import torch
 from megatron.core.num_microbatches_calculator import destroy_num_microbatches_calculator
 from nemo.collections.nlp.models.language_modeling.megatron_gpt_model import MegatronGPTModel
 from nemo.collections.nlp.parts.nlp_overrides import NLPDDPStrategy
+from nemo.utils import AppState
 from omegaconf import DictConfig, OmegaConf, open_dict
 from pytorch_lightning import Trainer
 from pytorch_lightning.plugins.environments import LightningEnvironment
@@ -171,6 +172,8 @@ def _save(model: MegatronGPTModel, archive: Path, shown: Path) -> None:
     """Write the model's archive. Raises ValueError, which names the folder `shown`, if its disk is too full."""
     free = free_bytes(archive)
     size = sum(x.nbytes for x in model.parameters()) + sum(x.stat().st_size for x in archive.parent.iterdir())
+    # Only that rank writes, and NeMo leaves it unset if the caller has made Megatron's groups.
+    AppState().data_parallel_rank = 0
     try:
         with saving_temporary_files(), packing_in(archive.parent, model):
             model.save_to(str(archive))

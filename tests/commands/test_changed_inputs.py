@@ -13,6 +13,7 @@ from tests.support.files import read
 @pytest.mark.slow
 def test_a_finished_run_refuses_a_corrected_grader_and_edited_files(invoke, tiny_nemo):  # noqa: F811
     flags = "--prompts prompts.jsonl --reward exact_match --reward mine.py:length --run run --batch-size 2 -n 2"
+    flags += " --min-reward none"
     command = "train", tiny_nemo, *flags.split(), "--max-length", 4, "--train-on-truncated", "--max-steps"
     in_a_process(*command, 1)
     for name, old, new, subject in (

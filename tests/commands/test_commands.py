@@ -110,7 +110,7 @@ def test_a_run_learns_from_responses_in_a_file(run, tiny_nemo):
     ]
     texts = [{"text": prompt} for prompt in prompts]
     loss = load_policy(tiny_nemo).learn(texts, [" answer"] * 3)
-    assert f"step 1/1   reward  0.750   reward of selected  1.000   unscored 33%   loss {loss:.3f}" in shown
+    assert f"step 1/1   reward  0.750   solved 3 of 3 prompts   unscored 33%   loss {loss:.3f}" in shown
     assert load_policy("trained").learn(texts, [" answer"] * 3) < loss
 
 
@@ -244,7 +244,7 @@ def test_responses_that_others_have_written_are_scored(run):
     Path("b.jsonl.gz").write_bytes(gzip.compress(text))
     Path("c.jsonl").write_text(text.decode(), encoding="utf-16")  # as PowerShell redirects
     for path, open_file in (("a.jsonl", open), ("b.jsonl.gz", gzip.open), ("c.jsonl", open)):
-        run("score", path, "--reward", "rewards.py:length")
+        run("score", path, "--reward", "rewards.py:length", "--output", path)
         with open_file(path, "rt") as file:
             scored = list(map(json.loads, file))
         rewards = [line.pop("reward") for line in scored]
@@ -279,7 +279,7 @@ def test_scoring_goes_on_where_a_reward_has_failed(run):
     assert asked[:8] + asked[-12:] == list(map(str, range(20))) and asked.count("0") == 1
     assert [json.loads(line)["reward"] for line in Path("all.jsonl").read_text().splitlines()] == list(range(20))
     Path(".rewards-all.jsonl").touch()
-    assert "before" not in run(*command)
+    assert "before" not in run(*command, "--output", "all.jsonl")
 
 
 def test_prompts_beyond_the_context_count_towards_the_limit_of_failures(run, tiny_nemo):

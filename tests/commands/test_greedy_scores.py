@@ -26,7 +26,7 @@ from tests.support.training_runs import rollouts, weights
     ],
 )
 def test_greedy_validation_is_off_where_calls_may_be_paid_for(invoke, tiny_nemo, flags, is_on):  # noqa: F811
-    given = {"prompts": ["prompts.jsonl"]}
+    given = {"prompts": ["prompts.jsonl"], "min_reward": "none"}
     for name, value in zip(flags[::2], flags[1::2], strict=True):
         given.setdefault(name[2:], []).append(value)
     draft = resolve(request_of(str(tiny_nemo), given), stored_config(tiny_nemo)).draft

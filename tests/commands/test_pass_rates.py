@@ -15,7 +15,9 @@ def test_threshold(targets, given, expected):
     assert passing_reward(rewards_of(Flags(reward=targets)), given) == expected
 
 
-@pytest.mark.parametrize(("notes", "expected"), [({}, "0.500"), ({THRESHOLD: 0.9}, "1.000"), ({THRESHOLD: None}, "")])
+@pytest.mark.parametrize(
+    ("notes", "expected"), [({}, "0.500"), ({THRESHOLD: 0.9}, "1.000"), ({THRESHOLD: None}, "0.500")]
+)
 def test_pass_rates_follow_the_notes(notes, expected):
     rollouts = pd.DataFrame({"prompt": [0, 1], "reward": [0.8999999761581421, 1], "num_tokens": 1, "finished": True})
     _, table = scores({"model": rollouts}, notes)
@@ -26,3 +28,9 @@ def test_rewards_of_0_and_1_have_pass_rates_without_a_threshold():
     rollouts = pd.DataFrame({"prompt": [0, 0, 1, 1], "reward": [0, 1, 0, 0], "num_tokens": 1, "finished": True})
     _, table = scores({"model": rollouts}, {THRESHOLD: None})
     assert (table.model["pass@1"][:5], table.model["pass@2"][:5]) == ("0.250", "0.500")
+
+
+@pytest.mark.parametrize("rewards", [[0, 0.5, 1], [0, 0.5, 0.5]])
+def test_a_graded_reward_has_no_pass_rate(rewards):
+    rollouts = pd.DataFrame({"prompt": range(3), "reward": rewards, "num_tokens": 1, "finished": True})
+    assert "pass@1" not in scores({"model": rollouts}, {THRESHOLD: None})[1].index

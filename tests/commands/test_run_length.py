@@ -52,10 +52,10 @@ def test_a_repeated_mapping_is_an_error(invoke):  # noqa: F811
     assert result.exit_code == 2 and "--columns is repeated" in result.output
 
 
-def test_too_few_groups_of_responses_are_explained(invoke, tiny_nemo):  # noqa: F811
+def test_sft_may_have_fewer_prompts_than_a_batch(invoke, tiny_nemo):  # noqa: F811
     Path("two.jsonl").write_text("".join(f'{{"text": "w{row % 2}", "response": "w{row}"}}\n' for row in range(6)))
     result = invoke("train", tiny_nemo, "--rollouts", "two.jsonl", "--batch-size", 4, "--dry-run")
-    assert result.exit_code == 2 and "the 2 groups are fewer than --batch-size 4" in result.output
+    assert result.exit_code == 0 and "2 for training" in result.output
 
 
 def test_a_batch_that_the_replicas_cannot_share_is_named_by_its_flag(invoke, tiny_nemo):  # noqa: F811
@@ -100,7 +100,7 @@ def test_validation_takes_a_tenth_of_the_sampling_up_to_an_error_of_one_point(tm
     file.write_text("".join(json.dumps({"text": f"fox {n}", "answer": n}) + "\n" for n in range(15_000)))
     flags = {"prompts": [str(file)], "reward": [reward]}
     request = request_of("model", flags, ["trainer.num_nodes=1", *settings], tmp_path / "run")
-    assert train_settings._num_held_out([str(file)], request.draft) == expected
+    assert train_settings.default_held_out([str(file)], request.draft) == expected
 
 
 @pytest.mark.parametrize(

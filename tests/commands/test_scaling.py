@@ -15,7 +15,7 @@ from tests.support.tiers import exhaustive, slow
 
 REWARD = "def one(responses):\n    return [1.0] * len(responses)\n"
 COMMANDS = {
-    "score": ["score {file} --reward reward.py:one"],
+    "score": ["score {file} --reward reward.py:one --output {file}"],
     "generate": ["generate {file} --min-reward 1 --output {name}_sft.jsonl"],
     "evaluate": ["evaluate {file} --prompts {file} --reward reward.py:one --output {name}", "report {name}"],
     "train": ["train {model} --prompts {file} --reward exact_match --max-steps 1000 --max-length 8 --dry-run"],

@@ -43,7 +43,9 @@ def test_flags_set_their_keys_and_a_dry_run_needs_no_weights(dry_run, tiny_hf):
 
 @pytest.mark.parametrize(("rewards", "is_off"), [(["judge"], True), (["math", "judge"], True), (["math"], False)])
 def test_a_judge_gets_no_speculative_samples(rewards, is_off):
-    request = request_of("model", {"prompts": ["prompts.jsonl"], "reward": rewards}, [], Path("run"))
+    request = request_of(
+        "model", {"prompts": ["prompts.jsonl"], "reward": rewards, "min_reward": "none"}, [], Path("run")
+    )
     chosen = values_of(train_settings.for_reward(request.draft))
     assert chosen.get("model.rs.generation.speculative_samples", True) != is_off
 

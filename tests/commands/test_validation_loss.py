@@ -93,6 +93,6 @@ def test_the_last_lines(losses, last_line):
 def test_a_model_that_is_worse_than_the_start_is_not_exported(invoke, tiny_hf):  # noqa: F811
     command = "train", tiny_hf, *COMMAND, "--lr", 0.02, "--max-steps", 2, "--output", "trained"
     process = start_command(*command)
-    assert "training made the model worse" in "".join(process.communicate()) and process.returncode == 1
+    assert "is worse than the start: validation loss +" in "".join(process.communicate()) and process.returncode == 1
     assert invoke(*command).exit_code == 1
     assert Path("runs/rs/checkpoints/rs.nemo").exists() and not Path("trained").exists()

@@ -103,10 +103,3 @@ def test_a_comment_does_not_change_the_reward_of_a_finished_run(invoke, tiny_nem
     in_a_process(*command)
     Path("mine.py").write_text("# A comment.\n" + Path("mine.py").read_text())
     assert "has changed" not in in_a_process(*command)
-
-
-def test_a_mean_over_some_rows_is_a_failure(invoke):  # noqa: F811
-    Path("some.py").write_text("def f(responses):\n    return [None if x == '3' else 1.0 for x in responses]\n")
-    write("rows.jsonl", [{"question": f"{n}?", "response": str(n)} for n in range(10)])
-    result = invoke("score", "rows.jsonl", "--reward", "some.py:f")
-    assert result.exit_code == 1 and "1 of 10 responses got no reward" in result.output

@@ -122,7 +122,9 @@ def test_the_state_of_a_trainer_has_the_settings_with_it_and_is_read_at_once(tmp
     torch.save({"rs_trainer": COUNTERS, "rs_settings": {"format": 2, **settings()}}, tmp_path / "common.pt")
     reads, load = [], torch.load
     monkeypatch.setattr(torch, "load", lambda file, **options: reads.append(file) or load(file, **options))
-    assert retrieve_custom_trainer_state_dict(type("Trainer", (), {"ckpt_path": str(tmp_path)})) == STATE
+    state = retrieve_custom_trainer_state_dict(type("Trainer", (), {"ckpt_path": str(tmp_path)}))
+    implicit = {"model.data.drop_last": True, "model.data.assistant_turns": "last"}
+    assert state == {**COUNTERS, "settings": implicit | settings()}
     assert reads == [tmp_path / "common.pt"]
 
 

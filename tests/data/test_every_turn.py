@@ -142,14 +142,14 @@ def test_saved_prompts_are_not_split_again(tmp_path):
 @pytest.mark.parametrize(("held_out", "shares", "expected"), [(7, None, 8), (None, "75,25,0", 10)])
 def test_a_conversation_stays_on_one_side(tmp_path, held_out, shares, expected):
     file = opened(tmp_path, conversations(21))
-    ((train, validation, _),) = split_files([file], OmegaConf.create({"held_out": held_out}), shares, seed=1)
+    ((train, validation, _),) = split_files([file], OmegaConf.create({"held_out": held_out}), shares)
     assert (len(train), len(validation)) == (42 - expected, expected)
     assert set(map(file.file_row, train)).isdisjoint(map(file.file_row, validation))
 
 
 def test_conversations_that_begin_alike_are_still_split(tmp_path):
     file = opened(tmp_path, [{"messages": [user("Hi"), REPLY, user(f"Day {day}?"), REPLY]} for day in range(10)])
-    ((train, validation, _),) = split_files([file], OmegaConf.create({"held_out": 3}), None, seed=1)
+    ((train, validation, _),) = split_files([file], OmegaConf.create({"held_out": 3}), None)
     assert (len(train), len(validation)) == (8, 3)
     assert all(len(file[row]["messages"]) == 3 for row in train)  # the greeting is a validation prompt
 

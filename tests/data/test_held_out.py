@@ -26,20 +26,19 @@ def write(tmp_path):
     return write_file
 
 
-def split(file, seed=1, **data):
-    return split_files([file], OmegaConf.create(data), data.get("splits_string"), seed)[0]
+def split(file, **data):
+    return split_files([file], OmegaConf.create(data), data.get("splits_string"))[0]
 
 
 def questions(file, rows) -> list[str]:
     return [record.get("text") or record["messages"][-1]["content"] for record in file.read(rows)]
 
 
-def test_a_sample_is_held_out_that_content_and_seed_determine(write):
+def test_a_sample_is_held_out_that_only_content_determines(write):
     file = write(SUBJECTS)
     train, held_out, test = split(file, **SAMPLE)
     assert len(held_out) == 20 and len(test) == 0 and sorted([*train, *held_out]) == list(range(100))
     assert 5 <= sum(question.startswith("algebra") for question in questions(file, held_out)) <= 15
-    assert set(split(file, seed=2, **SAMPLE)[1]) != set(held_out)
     turned = write(SUBJECTS[::-1], "b.jsonl", system_prompt="Be brief.")
     same = split(turned, **SAMPLE, system_prompt="Be brief.")[1]
     assert set(questions(turned, same)) == set(questions(file, held_out))
@@ -47,7 +46,7 @@ def test_a_sample_is_held_out_that_content_and_seed_determine(write):
 
 def test_equal_prompts_are_on_one_side(write):
     files = [write(SUBJECTS * 2), write(SUBJECTS[:50], "b.jsonl")]
-    splits = split_files(files, OmegaConf.create(SAMPLE), None, 1)
+    splits = split_files(files, OmegaConf.create(SAMPLE), None)
     trained, held_out = (
         [text for file, split in zip(files, splits, strict=True) for text in questions(file, split[i])] for i in (0, 1)
     )
@@ -67,7 +66,7 @@ class Run:
         """The questions to train on, and those to validate on."""
         is_resumed = self.num_trained is not None
         kept = KeptPrompts(self.folder, is_resumed, writes=True, num_trained=self.num_trained)
-        splits = split_files([file], self.data, self.data.get("splits_string"), 1)
+        splits = split_files([file], self.data, self.data.get("splits_string"))
         ((train, validation, _),) = kept.restored([file], splits, self.data)
         found = (
             questions(*train),
@@ -140,7 +139,7 @@ def test_held_out_prompts_have_the_system_prompt_and_take_a_new_one(write, tmp_p
         run.num_trained = 80 if chats else None
         kept = KeptPrompts(run.folder, bool(chats), writes=True, num_trained=run.num_trained)
         prompts = write(file, system_prompt=system_prompt)
-        ((_, (source, rows), _),) = kept.restored([prompts], split_files([prompts], run.data, None, 1), run.data)
+        ((_, (source, rows), _),) = kept.restored([prompts], split_files([prompts], run.data, None), run.data)
         chats.append([source[row]["messages"] for row in rows])
     alone = PromptFile(str(tmp_path / "held_out/validation.jsonl"))  # as `evaluate` reads them
     assert [record["messages"] for record in alone] == chats[0]
@@ -160,7 +159,7 @@ def test_the_variables_of_the_chat_template_do_not_change_what_is_held_out(write
 
 def test_changed_files_of_an_earlier_version_are_refused_if_their_split_is_unknown(write, tmp_path):
     files, data = [write(SUBJECTS), write(SUBJECTS[:50], "b.jsonl")], OmegaConf.create({"splits_string": "80,20,0"})
-    splits = split_files(files, data, data.splits_string, 1)
+    splits = split_files(files, data, data.splits_string)
     KeptPrompts(tmp_path / "same", True, writes=True, num_trained=120).restored(files, splits, data)
     with pytest.raises(ConfigError, match="did not record the validation set"):
         KeptPrompts(tmp_path / "other", True, writes=True, num_trained=100).restored(files, splits, data)

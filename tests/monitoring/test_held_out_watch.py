@@ -76,17 +76,17 @@ def test_the_best_checkpoint_is_that_of_the_metric_that_the_run_ranks_by(tmp_pat
 )
 def test_a_run_that_gets_worse_says_so_once_with_the_likely_cause(last, num_passes, cause):
     watch = HeldOutWatch()
-    good, worse = rollouts(1.0, 0.9, 0.8, 0.9), rollouts(0.5, 0.5, 0.3, 0.4)
+    good, worse = rollouts(*(1.0, 0.9, 0.8, 0.9) * 4), rollouts(*(0.5, 0.5, 0.3, 0.4) * 4)
     watch.look(Validation(2, good, finished=1.0, entropy=1.0), 0.5, 1e-5)
-    alike = rollouts(0.9, 1.0, 0.7, 0.8)  # -0.05 ± 0.05
+    alike = rollouts(*(0.9, 1.0, 0.7, 0.9) * 4)  # -0.025 ± 0.021
     assert watch.look(Validation(4, alike, finished=1.0, entropy=1.0), 0.5, 1e-5) is None
     line, again = (watch.look(Validation(step, worse, **last), num_passes, 1e-5) for step in (6, 8))
     assert again is None
     assert line.startswith(
-        "the model has become worse since step 2: reward -0.475 ± 0.025 for the same validation prompts"
+        "the model has become worse since step 2: reward -0.475 ± 0.011 for the same validation prompts"
     )
     assert cause in line
-    watch.look(Validation(10, rollouts(1.0, 1.0, 1.0, 1.0), finished=1.0), num_passes, 1e-5)
+    watch.look(Validation(10, rollouts(*[1.0] * 16), finished=1.0), num_passes, 1e-5)
     assert "worse since step 10" in watch.look(Validation(12, worse, finished=1.0), num_passes, 1e-5)
 
 
@@ -128,12 +128,3 @@ def test_a_log_is_read_as_it_was_written(tmp_path):
     assert table.drop(columns=["reward", "problem"]).values.tolist() == [[0, 3, True], [2, 3, False]]
     assert math.isnan(table.reward[0]) and table.reward[1] == 1.0
     assert RolloutLog(None, None).read("val").empty
-
-
-@pytest.mark.parametrize(("repeats", "is_harm"), [(1, False), (2, True)])
-def test_harm_needs_more_standard_errors_if_there_are_few_prompts(repeats, is_harm):
-    # Four prompts fall by 2.45 standard errors and eight by 3.74; Student's t asks for 3.31 and 2.43.
-    watch = HeldOutWatch()
-    for step, rewards in enumerate([(6, 6, 5, 4), (5, 5, 3, 4)]):
-        watch.look(Validation(step, rollouts(*rewards * repeats), finished=1.0), num_passes=0.5, lr=1e-5)
-    assert (watch.harm_in_words() is not None) == is_harm

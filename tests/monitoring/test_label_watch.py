@@ -1,4 +1,4 @@
-"""The warnings of a run that loses a label, or keeps training on its lowest reward."""
+"""The warnings of a run that loses a label."""
 
 import pytest
 
@@ -30,13 +30,3 @@ def test_a_lost_label_is_named_once(fit):
 @pytest.mark.parametrize("for_no, for_yes", [([1], [0] * 5 + [1]), ([0, 1], [0]), ([1], [1])])
 def test_a_rare_label_or_a_model_that_has_mastered_none_gets_no_warning(fit, for_no, for_yes):
     assert fit(for_no, for_yes, THRESHOLD) == []
-
-
-def test_training_on_the_lowest_reward_is_reported_when_it_goes_on(fit):
-    lines = fit([5], [2], {})
-    assert sum("the last 4 steps trained on responses with the lowest reward so far, 2" in x for x in lines) == 1
-
-
-def test_a_start_from_zero_gets_no_advice_to_set_a_threshold(fit):
-    lines = fit([0] * 4 + [1] * 20, [0] * 4 + [1] * 20, {"selection": {"skip_unsolved": True}})
-    assert not any("--min-reward" in line for line in lines)

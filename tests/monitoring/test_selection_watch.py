@@ -7,6 +7,7 @@ import pytest
 
 from nemo_aligner.common.log import log
 from nemo_aligner.monitoring.selection_watch import SelectionWatch
+from nemo_aligner.sampling.settings import SelectionSettings
 from tests.support.fake_trainer import EOS, make_trainer
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -39,21 +40,27 @@ def test_the_cause_is_named_once_with_only_its_remedy(log_lines, answer, options
     assert [each for each in REMEDIES if each in line] == list(remedies)
 
 
-def test_wrong_answers_of_a_pass_or_fail_reward_are_said_once(log_lines):
-    make_trainer(answers={0: ([1, EOS],), 1: ([0, EOS],), 2: ([1, EOS],), 3: ([1, EOS],)}, g=4, max_epochs=2).fit()
+def watch_of(has_tools=False) -> SelectionWatch:
+    return SelectionWatch(None, SelectionSettings(), has_tools, num_sft_steps=0, score_references=lambda _: None)
+
+
+@pytest.mark.parametrize(("best", "lowest"), [(1, 0), (5, 2)])
+def test_training_on_failures_is_said_once(log_lines, best, lowest):
+    answers = {0: ([lowest, EOS],), **dict.fromkeys((1, 2, 3), ([best, EOS],))}
+    make_trainer(answers=answers, g=4, max_epochs=2).fit()
     (line,) = log_lines
-    assert line.startswith("1 of the 4 responses") and "--min-reward 1" in line
+    assert line.startswith("1 of the 4 responses") and f"lowest reward, {lowest};" in line
 
 
-@pytest.mark.parametrize("best, options", [(2, {}), (1, {"rs": THRESHOLD})])
-def test_a_graded_reward_or_a_threshold_gets_no_such_warning(log_lines, best, options):
-    make_trainer(answers={0: ([best, EOS],), **dict.fromkeys((1, 2, 3), ([0, EOS],))}, g=4, gbs=4, **options).fit()
+@pytest.mark.parametrize("rs", [THRESHOLD, {"selection": {"skip_failed": True}}])
+def test_a_run_that_skips_failures_gets_no_such_warning(log_lines, rs):
+    make_trainer(answers={0: ([1, EOS],), **dict.fromkeys((1, 2, 3), ([0, EOS],))}, g=4, gbs=4, rs=rs).fit()
     assert log_lines == []
 
 
 def test_a_failed_environment_is_not_taken_for_the_length_limit():
     columns = {"kept": 1, "fit": 0, "finished": 0, "passes": 0, "stand_in": 0, "open_ended": 0, "reward": None}
-    watch = SelectionWatch(None, has_tools=True)
+    watch = watch_of(has_tools=True)
     watch.look(0, pd.DataFrame([{**columns, "environment_failed": 1}] * 4), [], "model")
     assert watch.cause.startswith("the environment failed in 4 of 4") and "--max-length" not in watch.cause
 
@@ -63,11 +70,11 @@ def test_invalid_answers_get_a_warning_only_if_few_are_valid(caplog, num_valid, 
     details = [{"schema_valid": True}] * num_valid + [{"schema_valid": False, "schema_error": "no JSON"}] * 10
     rollouts = [SimpleNamespace(details=each, has_reasoning=False) for each in details]
     with caplog.at_level("INFO", log.name):
-        SelectionWatch(None).look(0, pd.DataFrame({"reward": [1], "kept": 1, "fit": 1}), rollouts, "model")
+        watch_of().look(0, pd.DataFrame({"reward": [1], "kept": 1, "fit": 1}), rollouts, "model")
     assert [each.levelname for each in caplog.records if "do not satisfy" in each.message] == [level]
 
 
 def test_partial_credit_does_not_hide_wrong_answers(log_lines):
     table = pd.DataFrame({"reward": [0, 0.5, 1], "kept": 1, "fit": 1})
-    SelectionWatch(None).look(0, table, [], "model")
-    assert log_lines[0].startswith("1 of the 3 responses") and "--min-reward with the lowest" in log_lines[0]
+    watch_of().look(0, table, [], "model")
+    assert log_lines[0].startswith("1 of the 3 responses")

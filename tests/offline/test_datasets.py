@@ -24,7 +24,8 @@ SCORED = [
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("", [("a", " y\n"), ("b", "u")]),
+        ("", [("a", " y\n")]),
+        ("--min-reward 0", [("a", " y\n"), ("b", "u")]),
         ("--min-reward 0.5", [("a", " y\n")]),
         ("--keep 5 --min-reward 0.9", [("a", "y"), ("a", "w")]),
         ("--keep 1 --min-reward 0.1", [("a", "x")]),
@@ -62,7 +63,7 @@ def test_parquet_rollouts_can_be_scored_and_selected(cli, server):
     for name in ("out.jsonl", "out.parquet"):
         cli("generate", server.url, "--prompts chats.jsonl -n 4 --output", name)
         cli("score", name, "--reward mine.py:even --reward mine.py:length")
-        cli("score", name, "--reward mine.py:even")
+        cli("score", name, "--reward mine.py:even --output", name)
         cli("generate", name, f"--keep 2 --output {name}.sft.jsonl")
     assert read("out.parquet.sft.jsonl") == read("out.jsonl.sft.jsonl") != []
     assert list(datasets.Dataset.from_parquet("out.parquet", cache_dir="cache")) == read("out.jsonl")
@@ -71,7 +72,7 @@ def test_parquet_rollouts_can_be_scored_and_selected(cli, server):
 def test_score_keeps_the_other_columns_of_a_parquet_file(cli):
     table = pa.table({"prompt": ["a"], "response": ["bc"], "day": [date(2026, 1, 2)], "image": [b"\xff\x00"]})
     pq.write_table(table, "own.parquet")
-    cli("score own.parquet --reward mine.py:length")
+    cli("score own.parquet --reward mine.py:length --output own.parquet")
     assert pq.read_table("own.parquet").equals(table.append_column("reward", [[1.0]]))
 
 
@@ -89,7 +90,7 @@ def test_score_keeps_the_users_columns(cli, name):
         ("verl.py:f", {"reward": 1, "reward_details": {"n": 1}}),
         ("mine.py:length", {"reward": 0.5}),
     ]:
-        cli("score", name, "--reward", reward)
+        cli("score", name, "--reward", reward, "--output", name)
         rows = read(name) if name == "own.jsonl" else pq.read_table(name).to_pylist()
         assert rows == [own | added, own | added | {"details": None}]
 
@@ -110,7 +111,7 @@ def test_the_standard_error_of_score_is_over_prompts(cli):
 
 def test_pandas_reads_a_scored_parquet_file(cli):
     pd.DataFrame({"prompt": ["a"], "response": ["b"], "reward": [True]}).convert_dtypes().to_parquet("own.parquet")
-    cli("score own.parquet --reward mine.py:length")
+    cli("score own.parquet --reward mine.py:length --output own.parquet")
     assert pd.read_parquet("own.parquet").reward.tolist() == [0.5]
 
 
@@ -118,7 +119,7 @@ def test_score_names_the_column_that_it_writes_and_the_line_of_an_error(cli):
     write("own.jsonl", [{"prompt": "a", "response": "2", "rm": 0, "answer": 3 * (row == 10)} for row in range(12)])
     assert "`rm` is unchanged" in cli("""score own.jsonl --reward mine.py:even --columns {"reward":"rm"}""")
     Path("broken").touch()
-    said = cli("score own.jsonl --reward mine.py:even", code=1)
+    said = cli("score own.jsonl --reward mine.py:even --output own.jsonl", code=1)
     assert "row 2 of 4" in said and "starting at own.jsonl, line 9" in said
 
 

@@ -120,7 +120,6 @@ def test_evaluate_with_lone_surrogates_and_a_rejected_prompt(cli, server):
         "evaluate old.jsonl",
         f"{server.url}#teacher",
         "--prompts chats.jsonl --reward mine.py:length --output ev",
-        code=1,
     )
     assert re.search(r"scored prompts +6 +5", said) and Path("ev/report.html").exists()
     assert {line["response"] for line in read("ev/teacher.jsonl")} == {"\U0001f600 \ufffd"}

@@ -81,7 +81,7 @@ def test_an_impossible_request_costs_only_its_prompt(cli, server, monkeypatch, s
         return error(status, "too large") if isinstance(status, int) else (200, {"choices": [{"message": None}]})
 
     server.answer = answer
-    said = cli("generate", server.url, JOB, code=1)
+    said = cli("generate", server.url, JOB)
     assert "5 written, 0 unsolved, 0 truncated, 1 failed" in said and written() == [0, 1, 3, 4, 5]
     (failed,) = read("out.failed.jsonl")
     assert failed["prompt_index"] == 2 and failed["record"]["question"] == "q2"
@@ -143,7 +143,7 @@ def test_a_budget_needs_a_server_that_counts_tokens(cli, server):
 
 def test_billed_failures_are_counted_and_not_repeated_often(cli, server):
     server.answer = lambda request: reply("cut", "error") if number_of(request) == 2 else seeded(request)
-    said = cli("generate", server.url, JOB, code=1)
+    said = cli("generate", server.url, JOB)
     assert len(server.requests) == 5 + 2 * 3 and "110 prompt and 33 completion tokens" in said
 
 
@@ -225,7 +225,7 @@ def test_only_what_the_judge_failed_on_is_rated_again(cli, server, judged, comma
         write("out.jsonl", [{"question": f"q{number}", "response": "An answer."} for number in range(6)])
         arguments = ["score out.jsonl", judged]
     for server.refused in ({1, 4}, {1, 4}, {4}):
-        assert f"{len(server.refused)} of 6" in cli(*arguments, code=1)
+        assert f"{len(server.refused)} of 6" in cli(*arguments, code=int(len(server.refused) > 1))
         assert {row for row, line in enumerate(read("out.jsonl")) if line["reward"] is None} == server.refused
     server.refused = set()
     cli(*arguments)

@@ -70,7 +70,7 @@ def test_options_are_settled_later_if_the_server_is_busy_at_first(cli, server):
 
 def test_an_error_that_mentions_an_option_does_not_remove_it(cli, server):
     served = rejecting(server, lambda request: "q0" in str(request), "bad seed, role, temperature or max_tokens")
-    cli("generate", server.url, JOB, "--system-prompt Hi --concurrency 1", code=1)
+    cli("generate", server.url, JOB, "--system-prompt Hi --concurrency 1")
     assert len(served) == 5 and all({"seed", "temperature", "max_tokens"} <= request.keys() for request in served)
     assert all(request["messages"][0]["role"] == "system" for request in served)
 
@@ -147,7 +147,7 @@ def test_an_option_that_suits_only_the_real_requests(cli, server, field):
     rejecting(server, lambda request: field in request and needed not in json.dumps(request))
     answer = server.answer
     server.answer = lambda request: error(400, "no") if "q2" in json.dumps(request) else answer(request)
-    assert "2 written" in cli("generate", server.url, JOB, f'--extra-body {{"{field}":"x"}}', code=1)
+    assert "2 written" in cli("generate", server.url, JOB, f'--extra-body {{"{field}":"x"}}')
     assert all(field in request for request in server.requests)
 
 

@@ -25,7 +25,7 @@ def test_score_writes_a_new_file(cli, source, target):
 def test_a_refused_evaluation_leaves_the_unfinished_one_as_it_is(cli, server):
     server.answer = lambda request: error(400, "no") if request["messages"][0]["content"] == "q0" else reply("2")
     job = "evaluate", server.url, "--prompts chats.jsonl --reward mine.py:length --output out"
-    cli(*job, "--reward-sees full", code=1)
+    cli(*job, "--reward-sees full")
     Path("out/partial/notes.md").write_text("mine")
     before = files()
     assert "different --seed" in cli(*job, "--seed 1", code=2) and files() == before

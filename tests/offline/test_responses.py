@@ -115,7 +115,7 @@ def test_graders_judge_the_answer_after_reasoning_that_the_prompt_opened(cli):
     ],
 )
 def test_truncated_rows_are_no_examples(cli, column):
-    whole = {"question": "q", "response": "Wide.", "reward": 0.5, "finish_reason": "stop", "stop_reason": "</a>"}
+    whole = {"question": "q", "response": "Wide.", "reward": 0.9, "finish_reason": "stop", "stop_reason": "</a>"}
     write("r.jsonl", [{"question": "q", "response": "It is wi", "reward": 0.9, **column}, whole])
     assert "1 truncated" in cli("generate r.jsonl --output sft.jsonl")
     assert example()["content"] == "Wide."
@@ -193,7 +193,7 @@ def test_weights_and_a_threshold_on_a_named_reward(cli, server):
     ]
     assert [row["reward"] for row in read("sft.jsonl")] == [max(each) for each in even if each]
     assert "report" in cli("evaluate sft.rollouts.jsonl --prompts chats.jsonl", rewards)
-    cli("score sft.rollouts.jsonl", rewards)
+    cli("score sft.rollouts.jsonl --output sft.rollouts.jsonl", rewards)
     assert read("sft.rollouts.jsonl") == lines
     cli("generate sft.rollouts.jsonl --min-reward even=1 --output again.jsonl")
     assert read("again.jsonl") == read("sft.jsonl")
@@ -221,13 +221,13 @@ def test_wrong_reward_flags(cli, tiny_hf, command, flags, error):
 
 def test_evaluate_fails_if_the_reward_crashes_on_responses_of_a_file(cli):
     Path("crash.py").write_text(
-        "import os\n\ndef reward(responses):\n    return [os._exit(3) if each == '1' else 1.0 for each in responses]\n"
+        "import os\n\ndef reward(responses):\n    return [os._exit(3) if each in '12' else 1.0 for each in responses]\n"
     )
     rows = [{**row, "response": str(number)} for number, row in enumerate(read("chats.jsonl"))]
     write("r.jsonl", rows)
     said = cli("evaluate r.jsonl --prompts chats.jsonl --reward crash.py:reward --output ev", code=1)
-    assert f"1 of {len(rows)} prompts of r.jsonl failed" in said
-    assert [row["reward"] for row in read("ev/r.jsonl")] == [1.0, None, *[1.0] * (len(rows) - 2)]
+    assert f"2 of {len(rows)} prompts of r.jsonl failed" in said
+    assert [row["reward"] for row in read("ev/r.jsonl")] == [1.0, None, None, *[1.0] * (len(rows) - 3)]
 
 
 def test_reasoning_that_the_prompt_of_a_file_opens_and_nothing_closes_is_no_answer(cli):
@@ -242,7 +242,7 @@ def test_a_tag_in_the_users_message_to_an_endpoint_opens_no_reasoning(cli, serve
     write("one.jsonl", [{"question": "Do without <think>", "answer": 0}])
     cli("generate", server.url, "--prompts one.jsonl --reward mine.py:even --keep 1 --output sft.jsonl")
     assert example()["content"] == "2"
-    assert "reward 1.000" in cli("score sft.rollouts.jsonl --reward mine.py:even")
+    assert "reward 1.000" in cli("score sft.rollouts.jsonl --reward mine.py:even --output again.jsonl")
 
 
 @pytest.mark.slow
@@ -253,7 +253,7 @@ def test_a_retried_request_votes_with_the_other_responses(cli, server):
         "--prompts chats.jsonl --reward majority_vote -n 3 --format rollouts --output o.jsonl",
     )
     server.answer = lambda request: error(400, "bad") if request["seed"] == server.requests[0]["seed"] else reply("5")
-    cli(*command, code=1)
+    assert "1 of 6 prompts failed" in cli(*command)
     server.answer = lambda request: reply("5")
     cli(*command)
     assert [row["reward"] for row in read("o.jsonl")] == [1] * 18
@@ -267,7 +267,7 @@ def test_a_row_that_is_scored_again_votes_with_the_other_rows(cli):
     )
     write("r.jsonl", [{"question": "q", "response": each} for each in ("5", "So 5", "5")])
     Path("broken").touch()
-    cli("score r.jsonl --reward majority_vote --reward flaky.py:flaky", code=1)
+    assert "1 of 3 responses failed" in cli("score r.jsonl --reward majority_vote --reward flaky.py:flaky")
     Path("broken").unlink()
     cli("score r.jsonl --reward majority_vote --reward flaky.py:flaky")
     assert [(row["reward"], row.get("details")) for row in read("r.jsonl")] == [(1, None)] * 3

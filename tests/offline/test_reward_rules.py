@@ -84,7 +84,7 @@ def test_score_adds_the_saved_reward_of_the_environment(cli):
     Path("game.py").write_text(GAME)
     write("r.jsonl", [{"record": {"text": "q"}, "response": "a", "reward_environment": x} for x in (1.0, None)])
     assert "reward_environment is not added" in cli("score r.jsonl --reward game.py:half")
-    cli("score r.jsonl --reward game.py:half --environment-weight 2", code=1)
+    cli("score r.jsonl --reward game.py:half --environment-weight 2 --output r.jsonl")
     assert [(row["reward"], row["reward_half"]) for row in read("r.jsonl")] == [(2.5, 0.5), (None, 0.5)]
 
 

@@ -25,8 +25,7 @@ BLOCKED = 200, {"choices": [{"index": 0, "finish_reason": "content_filter: PROHI
 def test_a_prompt_fails_with_its_reason_and_is_not_retried_as_an_outage(cli, server, monkeypatch, answer, reason):
     monkeypatch.setattr(client, "LONGEST_REPLY", 2**20)
     server.answer = lambda request: answer if request["messages"][-1]["content"] == "q3" else reply("fine")
-    with pytest.raises(AssertionError, match="failed"):
-        cli("generate", server.url, "--prompts chats.jsonl -n 1 --output out.jsonl")
+    assert "1 of 6 prompts failed" in cli("generate", server.url, "--prompts chats.jsonl -n 1 --output out.jsonl")
     assert reason in Path("out.failed.jsonl").read_text()
     assert sum(request["messages"][-1]["content"] == "q3" for request in server.requests) <= 4
 

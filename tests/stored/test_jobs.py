@@ -68,7 +68,8 @@ def test_a_job_that_read_its_rows_otherwise_hands_over_its_responses(repeat, cas
     assert f"read its rows by other rules. Its responses are now in {path}" in repeat(code=1)
     assert_has(path, responses, rewards)
     assert files() == {**before, str(path): path.read_bytes()}
-    assert f"{len(responses)} responses" in command("score", str(path), "--reward", "rewards.py:length")
+    said = command("score", str(path), "--reward", "rewards.py:length", "--output", str(path))
+    assert f"{len(responses)} responses" in said
     scored = files()
     repeat(code=1)
     assert files() == scored

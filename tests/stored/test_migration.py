@@ -47,8 +47,9 @@ def test_a_run_keeps_the_view_that_its_trial_of_the_opening_tag_found(tmp_path, 
     assert migration.upgraded_settings(stored, tmp_path / "checkpoints" / "last")[SEES] == view
 
 
-def test_nothing_is_guessed_for_numbered_settings():
-    assert migration.upgraded_settings({"format": 2, "model.seed": 1}, Path("checkpoint")) == {"model.seed": 1}
+def test_numbered_settings_get_only_what_sft_did_up_to_0_15():
+    upgraded = migration.upgraded_settings({"format": 2, "model.seed": 1}, Path("checkpoint"))
+    assert upgraded == {"model.seed": 1, "model.data.drop_last": True, "model.data.assistant_turns": "last"}
     with pytest.raises(ConfigError, match="checkpoint has format 3"):
         migration.upgraded_settings({"format": 3}, Path("checkpoint"))
 

@@ -114,5 +114,6 @@ def test_a_finished_run_is_exported_reported_and_evaluated(tmp_path, monkeypatch
     sampling = ["--reward", "rewards.py:length", "--max-length", "4"]
     assert "3 prompts" in command("evaluate", trained, "--prompts", "val.jsonl", *sampling)
     before = rollouts(Path("finished"), "train")
-    command("score", "finished/rollouts/train_rank0.jsonl", "--reward", "rewards.py:length")
+    log = "finished/rollouts/train_rank0.jsonl"
+    command("score", log, "--reward", "rewards.py:length", "--output", log)
     assert [line["reward"] for line in rollouts(Path("finished"), "train")] == [line["reward"] for line in before]

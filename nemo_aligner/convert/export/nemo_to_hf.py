@@ -250,7 +250,7 @@ def family_of(cfg: DictConfig, path: Path) -> Family:
     if scheme != "none":
         raise ConfigError(
             f"{path}: model.peft.peft_scheme is {scheme!r}: it holds adapters alone; give it as --lora, and the model "
-            "they were trained on as --input"
+            "they were trained on as the model to convert"
         )
     for key, value, same in (("name", "", "te_gpt"), ("mcore_customization_config", {}, {})):
         if cfg.get(key, value) not in (value, same):

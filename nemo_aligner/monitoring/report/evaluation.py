@@ -65,14 +65,15 @@ def read_evaluation(folder: Path) -> dict[str, pd.DataFrame]:
 
 
 def threshold_of(models: Mapping[str, pd.DataFrame], notes: Mapping) -> float | None:
-    """Return the lowest reward that passes in an evaluation; None if none was given and rewards have over two values.
+    """Return the lowest reward that passes in an evaluation; None if none was given and the reward is not pass-or-fail.
 
-    With more values, the share of responses above the lowest one would not be a pass rate.
+    It is pass-or-fail if it has at most two values, and if the one that passes is no partial credit, below 1.
     """
-    if (threshold := notes.get(THRESHOLD, PASSES)) is not None:
-        return threshold
+    if (given := notes.get(THRESHOLD, PASSES)) is not None:
+        return given
     rewards = {reward for rollouts in models.values() for reward in rollouts.reward.dropna().unique().tolist()}
-    return passing_threshold(rewards) if len(rewards) <= 2 else None
+    threshold = passing_threshold(rewards)
+    return threshold if len(rewards) <= 2 and threshold is not None and threshold >= PASSES else None
 
 
 def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.DataFrame]:

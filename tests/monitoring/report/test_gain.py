@@ -31,18 +31,18 @@ def test_scores_that_end_before_the_last_step_get_a_caution(tmp_path, one_proces
     write_validations(tmp_path, "rw" * 10, "rw" * 10)
     heldout, trainer = read_rollouts(tmp_path, "val"), make_trainer(**VALIDATING)
     trainer.step = last = int(heldout.step.max())
-    assert "not measurably better" in " ".join(results._verdict(trainer, heldout, heldout))
+    assert "not measurably better" in " ".join(results._verdict(trainer, tmp_path, heldout))
     trainer.step += 2
-    (line,) = results._verdict(trainer, heldout, heldout)
+    line, _ = results._verdict(trainer, tmp_path, heldout)
     assert f"these scores end at step {last}" in line and line.endswith(f"step {last + 2}")
 
 
 def test_a_model_that_only_learned_to_finish_gets_a_warning(tmp_path, one_process, monkeypatch):
-    write_validations(tmp_path, "r" * 20 + "t" * 20, "w" * 5 + "r" * 35)
+    write_validations(tmp_path, "r" * 20 + "t" * 20, "w" * 6 + "r" * 34)
     heldout = read_rollouts(tmp_path, "val")
-    # five changes of -1 and fifteen of 0: a standard deviation of 0.444, divided by sqrt(20)
+    # six changes of -1 and fourteen of 0: a standard deviation of 0.470, divided by sqrt(20)
     assert finished_in_words(heldout) == [
-        "length     on the 20 prompts that finished both times, the reward went from 1.000 to 0.750 (-0.250 ± 0.099)"
+        "length     on the 20 prompts that finished both times, the reward went from 1.000 to 0.700 (-0.300 ± 0.105)"
     ]
     page = write_page(tmp_path).read_text()
     parts = ("Before and after training", "20 prompts that finished", "has become worse on", "<h2>Curves")

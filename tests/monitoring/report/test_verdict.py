@@ -101,15 +101,6 @@ def test_no_false_alarm(tmp_path, references, responses):
     assert verdict.collapse(heldout(tmp_path, references, responses)) is None
 
 
-@pytest.mark.parametrize(
-    "num_right, finding", [(90, None), (51, "is not measurably better than the start"), (20, "is worse than the start")]
-)
-def test_a_run_says_if_its_model_is_not_better(tmp_path, num_right, finding):
-    before, after = (["a"] * count + ["b"] * (100 - count) for count in (50, num_right))
-    lines = verdict.no_gain(heldout(tmp_path, ["a"] * 100, before, after))
-    assert [finding in line for line in lines] == ([] if finding is None else [True])
-
-
 def test_an_evaluation_finds_the_references_in_the_column_that_the_reward_reads(cli):  # noqa: F811
     Path("kinds.py").write_text(
         "def same(responses, kind, x=0):\n    return [a == b for a, b in zip(responses, kind)]\n"

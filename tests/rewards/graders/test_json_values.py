@@ -110,7 +110,7 @@ def test_the_last_message_of_a_chat_is_the_reference(cli, server):  # noqa: F811
             f"--prompts p.jsonl --output {name}.jsonl --reward tool_calls -n 1 --format rollouts",
         )
         assert [row["reward"] for row in read(f"{name}.jsonl")] == expected
-        cli(f"score {name}.jsonl --reward tool_calls")
+        cli(f"score {name}.jsonl --reward tool_calls --output {name}.jsonl")
         assert [row["reward"] for row in read(f"{name}.jsonl")] == expected
 
 

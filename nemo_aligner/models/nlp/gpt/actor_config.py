@@ -60,8 +60,8 @@ def _check_before_build(cfg: DictConfig, world_size: int) -> None:
         LoraSettings.of(cfg.peft.lora_tuning, SECTION)
     if cfg.get("activations_checkpoint_granularity") == "full" and not cfg.get("activations_checkpoint_method"):
         raise ConfigError(
-            "model.activations_checkpoint_granularity=full needs activations_checkpoint_method=uniform or block, and "
-            "activations_checkpoint_num_layers"
+            "model.activations_checkpoint_granularity=full needs ++model.activations_checkpoint_method=uniform or "
+            "block, and ++model.activations_checkpoint_num_layers=1 or more"
         )
     layout = {
         f"model.{key}": cfg.get(key) or 1 for key in ("tensor_model_parallel_size", "pipeline_model_parallel_size")

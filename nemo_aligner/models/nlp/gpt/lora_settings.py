@@ -36,7 +36,7 @@ def check_adapters(model: DictConfig) -> None:
     has_parallel_experts = (ModelSettings.view(model).expert_model_parallel_size or 1) > 1
     check_needs(
         # frozen weights are most of what such a run holds, and rollouts need those of all experts
-        (LORA, True, "model.expert_model_parallel_size=1; it would save no memory", not has_parallel_experts),
+        (LORA, True, "++model.expert_model_parallel_size=1; it would save no memory", not has_parallel_experts),
         (LORA, True, "mcore_distributed_optim or fused_adam", model.optim.name != "distributed_fused_adam"),
         (LORA, True, "model.sequence_parallel=False", not is_split),
         (LORA, True, "model.perform_initialization=True", model.get("perform_initialization") is not False),
@@ -56,7 +56,7 @@ def _check_model(lora: LoraSettings, model: DictConfig) -> None:
     is_wrong = "mlp_fc1" in lora.shapes["target_modules"] and activation in ("swiglu", "geglu", "reglu")
     check_needs(
         (f"{SECTION}.layer_selection={beyond}", beyond, f"a model of more than {model.num_layers} layers", False),
-        (f"{LORA} for mlp_fc1", is_wrong, f"model.activation=fast-{activation}, which computes the same", False),
+        (f"{LORA} for mlp_fc1", is_wrong, f"++model.activation=fast-{activation}, which computes the same", False),
     )
 
 

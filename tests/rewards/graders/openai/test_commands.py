@@ -46,7 +46,7 @@ def test_score_applies_the_job_and_counts_failures(cli, log_lines):
     answers = ['<think>Rome?</think>{"city": "Oslo"}', '{"city": "Rome"}', '{"city": "Oslo", "x": 1}', "Oslo"]
     write("r.jsonl", [{**ROW, "response": answer} for answer in answers])
     for _ in range(2):
-        cli("score r.jsonl --reward job.yaml")
+        cli("score r.jsonl --reward job.yaml --output r.jsonl")
     scored = read("r.jsonl")
     assert [row["reward"] for row in scored] == [1, 0, 0, 0] and "reward_details" not in scored[0]
     assert scored[0]["details"] == {"city": 1, "grader_failed": False, "schema_valid": True}
@@ -71,7 +71,7 @@ def test_generate_keeps_only_valid_answers_and_score_sees_the_same_item(cli, ser
     assert [row["messages"][-1]["content"] for row in read("sft.jsonl")] == ['{"city": "Rome"}']
     Path("sft.rollouts.jsonl").rename("r.jsonl")
     saved({"grader": multi("a - 1", a=role)})
-    cli("score r.jsonl --reward grader.json --response-format", saved(SCHEMA, "schema.json"))
+    cli("score r.jsonl --output r.jsonl --reward grader.json --response-format", saved(SCHEMA, "schema.json"))
     assert [row["details"]["a"] for row in read("r.jsonl")] == [1, 0]
     cli("generate r.jsonl --output again.jsonl --min-reward 0")  # both have the reward 0
     assert len(read("again.jsonl")) == 1
@@ -160,7 +160,8 @@ def test_a_function_called_json_is_no_file():
 def test_a_crash_overwrites_no_reward(cli):
     Path("crashes.py").write_text("def grade(sample, item):\n    return 1 / (sample['output_text'] != 'Oslo!')\n")
     write("r.jsonl", rows := [{**ROW, "response": answer, "reward": 0.5} for answer in ("Oslo", "Oslo!")])
-    assert "r.jsonl is unchanged, as 1 response would lose" in cli("score r.jsonl --reward crashes.py:grade", code=1)
+    said = cli("score r.jsonl --reward crashes.py:grade --output r.jsonl", code=1)
+    assert "r.jsonl is unchanged, as 1 response would lose" in said
     assert read("r.jsonl") == rows
-    cli("score r.jsonl --reward crashes.py:grade --output new.jsonl", code=1)
+    cli("score r.jsonl --reward crashes.py:grade --output new.jsonl")
     assert [row["reward"] for row in read("new.jsonl")] == [1, None]
