@@ -196,7 +196,8 @@ def _hand_over(folder: RunFolder, draft: Draft, base: Path) -> None:
     settings = draft.settings
     verdict = verdict_of(folder.folder)
     if verdict is not None and verdict.is_worse:
-        command = advised_command("convert", folder.archive, folder.output or Path(f"{folder.folder}_model"))
+        target = folder.output if is_folder_output(folder.output) else f"{folder.folder}_model"
+        command = advised_command("convert", folder.archive, target)
         raise CommandFailed(
             f"{verdict.in_words(settings.model.rs.sft_steps)}, so nothing is exported. Check the data and the reward, "
             f"or lower the learning rate, in another --run. To export this model anyway: {command}"

@@ -213,7 +213,8 @@ def _prompt_lines(trainer: RSTrainer, is_in_order: bool | None) -> Iterator[str]
     if trainer.cfg.val_check_interval != 0:
         parts.append(rows_in_words(count_validated(trainer.val_dataloader), held_out, "validation"))
     yield f"prompts    {', '.join(parts)}"
-    if consumed_at_end > there - per_step and (left_out := there % per_step):
+    drops_last = not pads_last_step(trainer.train_dataloader.batch_sampler)
+    if drops_last and consumed_at_end > there - per_step and (left_out := there % per_step):
         which = f"the last {left_out}" if is_in_order else f"{left_out} of them at random"
         yield f"{INDENT}a step needs {per_step} prompts, so each epoch leaves out {which}"
     if trainer.cfg.val_check_interval != 0 and trainer.loop_settings.val_greedy:

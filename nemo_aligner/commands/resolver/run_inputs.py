@@ -16,14 +16,18 @@ from typing import Any
 
 from omegaconf import DictConfig
 
+from nemo_aligner.checkpoint.hf_weights.adapter_files import is_adapter
+from nemo_aligner.checkpoint.hf_weights.model_paths import is_run
 from nemo_aligner.commands.resolver.train_request import TrainRequest, files_in
 from nemo_aligner.common import migration
+from nemo_aligner.common.log import log
 from nemo_aligner.common.settings import value_at
 from nemo_aligner.data.files.records import RecordFile
+from nemo_aligner.distributed.launch.launcher import is_first_process
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.loading.model_digest import model_digest
 from nemo_aligner.run.loading.options import BASE_MODEL, CHAT_TEMPLATE, EXPERT_LORA_LAYOUT
-from nemo_aligner.run.loading.pretrained import has_kept_archive, is_same_model
+from nemo_aligner.run.loading.pretrained import KEEPS_ITS_MODEL, has_kept_archive, is_same_model
 from nemo_aligner.run.storage.run_folder import stored_inputs
 
 FILES = "model.data.data_prefix"
@@ -49,7 +53,7 @@ def another_run(folder: Path, key: str, earlier_value: object) -> ConfigError:
 def earlier_inputs(request: TrainRequest) -> dict[str, Any]:
     """Return the record of the inputs with which a run's newest weights were trained; empty for a new run."""
     number, stored = stored_inputs(request.folder)
-    return migration.upgraded_inputs(stored, number, _earlier_files(request.earlier))
+    return migration.upgraded_inputs(stored, number, earlier_files(request.earlier))
 
 
 def with_recognized_model(request: TrainRequest) -> TrainRequest:
@@ -67,12 +71,23 @@ def with_recognized_model(request: TrainRequest) -> TrainRequest:
         if before == name or (before and name and is_same_model(before, name, request.folder)):
             continue
         digest = recorded.get(_KEYS_OF_MODELS[key]) or model_digest(before)
+        if digest is None and before and name:
+            raise ConfigError(f"{another_run(request.folder, key, before)}, or name it so if it is the same one")
         if digest is None or digest != model_digest(name):
             raise another_run(request.folder, key, before)
     if (layout := value_at(earlier, EXPERT_LORA_LAYOUT)) != request.draft[EXPERT_LORA_LAYOUT]:
         raise another_run(request.folder, EXPERT_LORA_LAYOUT, layout)
+    _warn_of_edited_model(request.model, recorded.get("model"))
     before = value_at(earlier, _PRETRAINED)
     return replace(request, model=before) if has_kept_archive(before, request.folder) else request
+
+
+def _warn_of_edited_model(name: str, digest: str | None) -> None:
+    # Another run's folder gets new checkpoints, and an adapter has a warning of its own.
+    if digest is None or is_run(Path(name)) or is_adapter(Path(name)) or not is_first_process():
+        return
+    if model_digest(name) not in (None, digest):
+        log.warning(f"{name} {KEEPS_ITS_MODEL}")
 
 
 def data_and_models(request: TrainRequest, earlier: Mapping[str, Any]) -> dict[str, Any]:
@@ -102,7 +117,7 @@ def earlier_paths(request: TrainRequest, earlier: Mapping[str, Any], inputs: Map
 
     It had a file if the content is the same, or if both paths lead to one file, which may have been edited.
     """
-    before = _earlier_files(request.earlier)
+    before = earlier_files(request.earlier)
     return {
         path: before[key]
         for key, path in data_files(request).items()
@@ -114,7 +129,8 @@ def _models_of(request: TrainRequest) -> dict[str, str | None]:
     return {key: request.draft[key] for key in _KEYS_OF_MODELS} | {_PRETRAINED: request.model}
 
 
-def _earlier_files(earlier: DictConfig | None) -> dict[str, str]:
+def earlier_files(earlier: DictConfig | None) -> dict[str, str]:
+    """Return the paths of the data files in a run's saved settings, by their keys in the record."""
     if earlier is None:
         return {}
     return _by_key(*files_in(value_at(earlier, FILES), earlier.model.data))

@@ -22,6 +22,7 @@ from nemo_aligner.commands.resolver.run_inputs import (
     another_run,
     data_and_models,
     data_files,
+    earlier_files,
     earlier_inputs,
     earlier_paths,
 )
@@ -171,6 +172,7 @@ class StoredRun:
         inputs = data_and_models(request, earlier) | _code_of(self._draft, user_code, model_class)
         cfg = _with_paths(self._cfg, earlier_paths(request, earlier, inputs))
         if request.earlier is not None:
+            _check_same_validation(request)
             for key in KIND_OF_RUN:
                 if _identity(request.earlier, key) != _identity(cfg, key):
                     raise _another_run(self._folder, key, request.earlier)
@@ -292,6 +294,14 @@ class StoredRun:
         resolve_interpolations(cfg)
         of_trainer = {f"trainer.{key}": OmegaConf.select(cfg.trainer, key) for key in TRACKED_TRAINER_KEYS}
         return of_trainer | tracked_settings(cfg.model, None, 0)
+
+
+def _check_same_validation(request: TrainRequest) -> None:
+    """Raise ConfigError if the command has validation files and the resumed run had none, or the other way round."""
+    had_files = any(key.startswith("validation.") for key in earlier_files(request.earlier))
+    if had_files != bool(request.data.validation):
+        began, fix = ("with", "give") if had_files else ("without", "leave out")
+        raise ConfigError(f"{request.folder} holds a run {began} --validation; {fix} that flag, or give another --run")
 
 
 def _another_run(folder: Path, key: str, earlier: DictConfig) -> ConfigError:

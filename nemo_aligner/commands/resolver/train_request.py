@@ -136,6 +136,7 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     _check_given_once(of_flags, flags, typed)
     of_file = {} if flags.config is None else read_file(flags.config, draft.values)
     request = TrainRequest(draft, model, _data(flags, of_file, draft), folder, earlier_settings(folder))
+    has_validated_by_loss = value_at(of_file, "model.data.validation_impl") == "rollouts"
     _apply_file(draft, of_file, flags, typed)
     if "run" in flags.given:
         draft.overwrite(_FOLDER, str(folder), Origin.COMMAND_LINE, "--run")
@@ -163,7 +164,7 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     _choose_response_format(request)
     model_settings = draft.settings.model
     if request.data.validation and model_settings.data.data_impl == "rollouts":
-        _choose_kind_of_validation(request)
+        _choose_kind_of_validation(request, has_validated_by_loss)
     if model_settings.rs.environment.target and model_settings.data.data_impl != "rollouts":
         request = _completed_by_environment(request)
     _check_inputs(request)
@@ -319,15 +320,19 @@ def _choose_response_format(request: TrainRequest) -> None:
         draft.overwrite(RESPONSE_FORMAT, of_job, Origin.AUTOMATIC, "that of the grader's job")
 
 
-def _choose_kind_of_validation(request: TrainRequest) -> None:
-    """Set how a run on `--rollouts` validates: by sampling if it has a reward, and otherwise by the loss."""
+def _choose_kind_of_validation(request: TrainRequest, has_validated_by_loss: bool) -> None:
+    """Set how a run on `--rollouts` validates: by sampling if it has a reward, and otherwise by the loss.
+
+    Args:
+        has_validated_by_loss: the config file is that of a run without a reward.
+    """
     draft, key = request.draft, "model.data.validation_impl"
     rs, is_typed = draft.settings.model.rs, draft.origin(key) is Origin.COMMAND_LINE
     has_function = bool(rs.reward.target or rs.rewards)
     # A saved config always has a section for a server.
     has_server = any(x.startswith("remote_rm") and draft.origin(x) is Origin.COMMAND_LINE for x in draft.given_keys)
     if draft[key] is None or (draft[key] == "rollouts" and (has_function or has_server) and not is_typed):
-        is_saved = draft.is_given("model.data.data_prefix") and not has_server
+        is_saved = (has_validated_by_loss or draft.is_given("model.data.data_prefix")) and not has_server
         samples = has_function or (request.has_reward and not is_saved)
         draft.overwrite(key, "jsonl" if samples else "rollouts", Origin.IMPLIED, "--validation")
 
@@ -442,11 +447,17 @@ def _check_threshold(request: TrainRequest, flags: Flags) -> None:
     """Raise ConfigError if a new run would select by several rewards, and the user has not said which means correct."""
     draft = request.draft
     model = draft.settings.model
+    is_sft = model.data.data_impl == "rollouts"
+    if is_sft and "=" in str(flags.min_reward) and not flags.reward:
+        raise ConfigError(
+            f"--rollouts takes a threshold only for the column `reward`; select with `megatron-rs generate "
+            f"{request.data.trained[0]} --min-reward {flags.min_reward} --output sft.jsonl`, and train on that file"
+        )
     # The null in a config file was not meant for the rewards of the flags.
     is_given = draft.origin(_THRESHOLD) is Origin.COMMAND_LINE or (draft.is_given(_THRESHOLD) and not flags.reward)
     if is_given or flags.min_reward is not None or model.rs.accept.at_least is not None or request.earlier is not None:
         return
-    if model.data.data_impl != "rollouts":
+    if not is_sft:
         check_single_reward(list(model.rs.rewards or ()))
         return
     form = RecordForm.of(draft.values.model.data)

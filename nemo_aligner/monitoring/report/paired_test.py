@@ -5,7 +5,8 @@ import warnings
 import numpy as np
 import pandas as pd
 
-SIGNIFICANCE = 0.02  # one-sided: the chance that one comparison calls an unchanged model worse
+# One-sided. It is just above 1/64, the chance that six prompts all fall by accident.
+SIGNIFICANCE = 0.016
 _MOST_FOR_EXACT_TEST = 12  # prompts whose rewards differ; the exact test tries 2 ** 12 patterns of signs
 
 

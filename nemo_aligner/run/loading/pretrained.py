@@ -26,6 +26,9 @@ from nemo_aligner.run.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.run.loading.origin import check_options, origin_in_words
 from nemo_aligner.run.storage.run_folder import kept_for
 
+KEEPS_ITS_MODEL = (
+    "has changed since the run began; the run keeps what it began with, and another --run starts from the new one"
+)
 _OPTIONS = ".options.json"  # beside a run's archive, if it was made with any
 _QUICKLY_CONVERTED = 2**31  # bytes; such a conversion overlaps with the imports, and fits any GPU
 
@@ -225,16 +228,13 @@ def _say_origin(model: str | Path, path: Path, options: ModelOptions) -> None:
 
 def _warn_of_changes(kept: Path, model: str | Path, options: ModelOptions) -> None:
     """For a run that keeps its archive. An adapter or a template is easily changed between two starts."""
-    keeps = (
-        "has changed since the run began; the run keeps what it began with, and another --run starts from the new one"
-    )
     if is_adapter(path := Path(model)) and _has_changed(kept, path.glob("adapter_*")):
-        log.warning(f"{model} {keeps}")
+        log.warning(f"{model} {KEEPS_ITS_MODEL}")
     if options.chat_template is not None and Path(options.chat_template).exists():
         from nemo_aligner.run.loading.chat_template import read_template, tokenizer_of_model
 
         if read_template(options.chat_template) != tokenizer_of_model(kept).chat_template:
-            log.warning(f"the chat template {options.chat_template} {keeps}")
+            log.warning(f"the chat template {options.chat_template} {KEEPS_ITS_MODEL}")
 
 
 def _is_whole(archive: Path) -> bool:

@@ -116,6 +116,12 @@ def test_several_rewards_need_a_choice(cli, parts, tiny_nemo, command):  # noqa:
     assert re.findall(r"--min-reward (\w+(?:=1)?)", said) == ["even=1", "length=1", "none"]
 
 
+def test_sft_sends_a_threshold_on_one_reward_to_generate(cli, parts, tiny_nemo):  # noqa: F811
+    said = cli("train", tiny_nemo, "--rollouts parts.jsonl --min-reward even=1", code=2)
+    cli(re.search(r"`megatron-rs (.*?)`", said)[1])
+    assert len(read("sft.jsonl")) == 1
+
+
 @pytest.mark.parametrize(("choice", "kept"), [("even=1", ["0"]), ("none", ["0", "1"]), ("None", ["0", "1"])])
 def test_each_choice_selects_from_a_file(cli, parts, choice, kept):  # noqa: F811
     cli(SEVERAL[2], "--min-reward", choice)

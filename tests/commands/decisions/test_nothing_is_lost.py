@@ -42,7 +42,7 @@ def test_sft_trains_on_every_row_once_per_epoch(cli, tiny_nemo, devices):  # noq
     assert sorted((line["step"] // 2, line["prompt_index"]) for line in lines) == [
         (epoch, row) for epoch in range(2) for row in range(5)
     ]
-    assert "step 4/4" in said and " of 4 prompts" not in said
+    assert "step 4/4" in said and " of 4 prompts" not in said and "leaves out" not in said
 
 
 @pytest.mark.parametrize(("dropped", "consumed", "position"), [(True, 8, 12), (True, 12, 16), (False, 12, 12)])

@@ -9,6 +9,7 @@ import pytest
 from nemo_aligner.common import migration
 from tests.support.commands import in_a_process, invoke  # noqa: F401
 from tests.support.files import read, write
+from tests.support.resolving import request_of
 
 FLAGS = ["--reward", "mine.py:length", "--max-length", 2, "--train-on-truncated", "-n", 2, "--batch-size", 2]
 FLAGS += ["trainer.rs.val_greedy=False", "trainer.rs.report=False"]
@@ -47,6 +48,7 @@ def test_a_run_and_its_dry_run_recognize_inputs_by_their_content(invoke, tiny_ne
     assert "another dataset" in answer(model, "other.jsonl", "--max-steps", 2)
     assert "another model" in answer("other.nemo", "small.jsonl", "--max-steps", 2)
     assert "would have no effect: --lr" in answer(model, "small.jsonl", "--max-steps", 1, "--lr", 1e-5)
+    assert "without --validation" in answer(model, "small.jsonl", "--max-steps", 2, "--validation", "prompts.jsonl")
     write("small.jsonl", rows(100))
     assert "small.jsonl has changed" in answer(model, "small.jsonl", "--max-steps", 1)
     said = answer(model, "small.jsonl", "--max-steps", 2)
@@ -63,6 +65,15 @@ def test_a_run_and_its_dry_run_recognize_inputs_by_their_content(invoke, tiny_ne
     command = "train", model, "--prompts", "moved/renamed.jsonl", *FLAGS, "--max-steps", 1
     in_a_process(*command, "--seed", 2, "--run", "second")
     assert held_out("second") == before
+
+
+def test_saved_sft_settings_take_moved_files_and_still_validate_by_loss(invoke, tiny_nemo):  # noqa: F811
+    for name in ("a", "b", "c", "d"):
+        write(f"{name}.jsonl", [{"text": f"fox {name}", "response": "dog"}])
+    saved = invoke("train", tiny_nemo, "--rollouts", "a.jsonl", "--validation", "b.jsonl", "--dry-run").stdout
+    Path("saved.yaml").write_text(saved)
+    request = request_of("model", {"config": Path("saved.yaml"), "rollouts": ["c.jsonl"], "validation": ["d.jsonl"]})
+    assert request.draft["model.data.validation_impl"] == "rollouts"
 
 
 def test_a_record_with_phrases_gets_fixed_keys():

@@ -90,7 +90,7 @@ def test_an_unchanged_model_rarely_gets_an_alarm(rewards):
 
 @pytest.mark.slow
 def test_train_withholds_a_worse_model_and_its_advice_exports_it(cli, tiny_nemo):  # noqa: F811
-    code = "def f(responses, step, held):\n    return [float(step == 0 or each < 100) for each in held]\n"
+    code = "def f(responses, step, held):\n    return [float(at == 0 or row < 100) for at, row in zip(step, held)]\n"
     Path("falling.py").write_text(code)
     write("p.jsonl", [{"text": f"fox {row}", "held": row} for row in range(2)])
     write("v.jsonl", [{"text": f"dog {row}", "held": 100 + row} for row in range(8)])
@@ -101,4 +101,4 @@ def test_train_withholds_a_worse_model_and_its_advice_exports_it(cli, tiny_nemo)
     assert not Path("out.nemo").exists()
     advised = shlex.split(said.partition("To export this model anyway: ")[2].splitlines()[0])
     cli(*advised[1:])
-    assert Path("out.nemo").exists()
+    assert Path("runs/rs_model/config.json").exists()
