@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from megatron.core import parallel_state
 
-from nemo_aligner.algorithms.progress import count_updates, count_validated
+from nemo_aligner.algorithms.progress import count_updates, count_validated, pads_last_step
 from nemo_aligner.algorithms.rs import RSTrainer
 from nemo_aligner.common.flag_names import assigned
 from nemo_aligner.common.log import log, note
