@@ -164,7 +164,7 @@ class UnscoredRollouts:
         if len(usable) < len(saved):
             note_once("the environments of some saved episodes cannot be restored; sampling those episodes again")
         if changed:
-            note(f"{path}: the reward has changed since; all of its rollouts are scored again")
+            note_once(f"{path}: the reward has changed since; all of its rollouts are scored again")
             return {key: replace(each, scores=None) for key, each in usable.items()}
         log.info(f"resuming with {len(usable)} rollouts from {path}")
         return usable

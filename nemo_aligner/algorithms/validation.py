@@ -167,5 +167,6 @@ def _check_lengths(prompts: list[Prompt]) -> None:
     if are_too_many(num_long, total):
         raise PromptError(
             f"{num_long:,} of {total:,} validation prompts are empty or too long, so the score would cover only the "
-            f"others; lower {named('model.rs.length_params.max_length')}, or remove those rows and give another --run"
+            f"others; remove those rows and give another --run, or lower {named('model.rs.length_params.max_length')} "
+            "if they would fit then"
         )

@@ -99,6 +99,8 @@ def train(request: TrainRequest, user_code: UserCode, folder: RunFolder, subclas
     if is_first_process() and is_ahead_of_checkpoints(folder.archive):
         _check_replacement(folder.archive, stored, settings)
     start = _Start(folder, stored, resolution, comparison.inputs)
+    # Prompts that the run holds out itself are too long as often as those that it trains on, and skips.
+    start.may_skip_long_prompts = not request.data.validation
     start.has_other_scores = comparison.has_other_scores
     start.trainer_class, start.model_class = subclasses.trainer, model_class.value
     torch.multiprocessing.set_start_method("spawn", force=True)
@@ -121,7 +123,6 @@ class _Start(Supervisor):
     inputs: dict[str, object]
     prefers_best = True
     has_same_files = True
-    may_skip_long_prompts = False
 
     @property
     def output(self) -> Path | None:

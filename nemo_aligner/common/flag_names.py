@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 
 _flag_of: dict[str, str] = {}
 _takes_keys = True
+_is_command = False
 
 
 @contextlib.contextmanager
@@ -14,14 +15,16 @@ def naming_flags(flag_of: Mapping[str, str], takes_keys: bool = True) -> Iterato
     Args:
         takes_keys: whether the command also accepts other settings, as key=value; see `can_set`.
     """
-    global _takes_keys
+    global _is_command, _takes_keys
     _flag_of.update(flag_of)
     _takes_keys = takes_keys
+    _is_command = True
     try:
         yield
     finally:
         _flag_of.clear()
         _takes_keys = True
+        _is_command = False
 
 
 def can_set(key: str) -> bool:
@@ -37,6 +40,11 @@ def named(key: str) -> str:
 def assigned(key: str, value: object) -> str:
     """Return a setting with its value as the user would write it: `--lr 0.1`, or else `model.optim.lr=0.1`."""
     return f"{_flag_of[key]} {value}" if key in _flag_of else f"{key}={value}"
+
+
+def flag_or_setting(flag: str, setting: str) -> str:
+    """Return the advice that the user can paste: `flag` within a command, and otherwise a script's `setting`."""
+    return flag if _is_command else setting
 
 
 def run_folder_setting() -> str:

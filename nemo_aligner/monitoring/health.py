@@ -4,7 +4,7 @@ import math
 
 import pandas as pd
 
-from nemo_aligner.common.flag_names import named
+from nemo_aligner.common.flag_names import flag_or_setting, named
 from nemo_aligner.common.log import log, warn_once
 from nemo_aligner.common.words import step_name
 from nemo_aligner.monitoring.report.scores import PASSES
@@ -57,9 +57,13 @@ def health_metrics(table: pd.DataFrame, comparable: pd.DataFrame) -> dict[str, f
 
 
 def truncation_remedy(has_tools: bool) -> str:
+    length = flag_or_setting("--max-length", "model.rs.length_params.max_length")
     if has_tools:
-        return "an episode's limits are --max-turns, --max-length per turn and model.rs.environment.max_tokens"
-    return "raise --max-length, give a stop string with --end, or for open-ended text pass --train-on-truncated"
+        turns = flag_or_setting("--max-turns", "model.rs.environment.max_turns")
+        return f"an episode's limits are {turns}, {length} per turn and model.rs.environment.max_tokens"
+    ends = flag_or_setting("--end", "model.rs.sampling_params.end_strings")
+    switch = flag_or_setting("--train-on-truncated", "model.rs.selection.train_on_truncated=True")
+    return f"raise {length}, give a stop string with {ends}, or for open-ended text pass {switch}"
 
 
 class HealthWatch:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import pandas as pd
 
+from nemo_aligner.common.flag_names import flag_or_setting
 from nemo_aligner.common.log import log, note
 from nemo_aligner.common.words import step_name
 from nemo_aligner.data.chat.reasoning import SFT_ENDS_REASONING
@@ -135,7 +136,8 @@ class SelectionWatch:
 
     def _obstacle_in_words(self, kind: str, share: str, source: str) -> str:
         if kind == "long prompt":
-            return "its prompts are too long; raise model.data.seq_length, or lower --max-length"
+            length = flag_or_setting("--max-length", "model.rs.length_params.max_length")
+            return f"its prompts are too long; raise model.data.seq_length, or lower {length}"
         if kind == "environment":
             return f"the environment failed in {share}; the rollout log has its errors under `details`"
         if kind == "invalid":
@@ -150,7 +152,8 @@ class SelectionWatch:
             return f"the length limit truncated {share}; {truncation_remedy(self._has_tools)}"
         malformed = " or have a malformed tool call" if self._has_tools or source == "file" else ""
         malformed += " or break the response format" if source == "file" else ""
-        remedy = "check --end and the example of what the model sees" if source == "model" else "check the data"
+        ends = flag_or_setting("--end", "model.rs.sampling_params.end_strings")
+        remedy = f"check {ends} and the example of what the model sees" if source == "model" else "check the data"
         return f"{share} are empty{malformed}; {remedy}"
 
     def _below_threshold(self, table: pd.DataFrame, rollouts: Sequence[Rollout], source: str) -> tuple[str, str]:
@@ -163,7 +166,8 @@ class SelectionWatch:
             return "rejected", _REJECTS_REFERENCES
         if source == "file" or threshold != 1 or rewards.max() > 0 or rewards.nunique() > 1:
             highest = f"the highest reward was {rewards.max():.3g}"
-            return "threshold", f"{highest}, below the threshold of {threshold:g}; lower --min-reward"
+            setting = flag_or_setting("--min-reward", "model.rs.accept.at_least")
+            return "threshold", f"{highest}, below the threshold of {threshold:g}; lower {setting}"
         if self._cause_of_no_success is None:
             self._cause_of_no_success = self._without_success(rollouts, acceptance, rewards.max())
         return self._cause_of_no_success
@@ -172,14 +176,16 @@ class SelectionWatch:
         """Return the cause of a step in which all responses have the same failing `reward`."""
         references = self._score_references(rollouts)
         if references is None:
-            return "wrong", "no response was correct; raise -n, or begin with easier prompts"
+            samples = flag_or_setting("-n", "model.rs.num_rollouts_per_prompt")
+            return "wrong", f"no response was correct; raise {samples}, or begin with easier prompts"
         if self._acceptance is None:
             does_better = any(reference.reward is not None and reference.reward > reward for reference in references)
         else:
             does_better = any(map(acceptance.passes, references))
         if not over_ranks("MAX", int(does_better)):
             return "rejected", _REJECTS_REFERENCES
-        remedy = "run SFT on the reference answers first, or for longer: --sft-epochs 3 and another --run"
+        warm_up = flag_or_setting("--sft-epochs 3 and another --run", "model.rs.sft_steps=30 and another folder")
+        remedy = f"run SFT on the reference answers first, or for longer: {warm_up}"
         return "wrong", f"no response was correct; {remedy}{_caveat(rollouts)}"
 
 

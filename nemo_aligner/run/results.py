@@ -32,7 +32,7 @@ from nemo_aligner.monitoring.report.best_step import (
 from nemo_aligner.monitoring.report.confusion import labels_in_words
 from nemo_aligner.monitoring.report.evaluation import typical_examples
 from nemo_aligner.monitoring.report.finished_prompts import finished_in_words, worse_when_finished
-from nemo_aligner.monitoring.report.result import verdict_in_words
+from nemo_aligner.monitoring.report.result import Verdict, verdict_of
 from nemo_aligner.monitoring.report.run_files import PAGE, read_rollouts
 from nemo_aligner.monitoring.report.scores import changes_in_words
 from nemo_aligner.monitoring.report.validation_loss import (
@@ -41,6 +41,7 @@ from nemo_aligner.monitoring.report.validation_loss import (
     read_losses,
     reasons_to_continue_sft,
 )
+from nemo_aligner.monitoring.report.validations import logged_validations
 from nemo_aligner.monitoring.report.verdict import before_and_after, collapse_of_run
 from nemo_aligner.run.storage.run_folder import saved_settings
 
@@ -61,6 +62,8 @@ def show_results(
     last_is_best = len(best) <= 1 and (losses.empty or best_step(losses) == losses.index[-1])
     export = {"output": output, "with_prompt": parts == "all", "plain_prompt": parts == "none"}
     scores = until_handed_over(log_dir, heldout)
+    verdict = verdict_of(log_dir, logged_validations(heldout, log_dir / "rollouts"))
+    is_worse = verdict is not None and verdict.is_worse
     for paragraph in (
         [*typical_examples(scores)],
         [
@@ -73,8 +76,8 @@ def show_results(
         labels_in_words(before_and_after(scores), is_brief=True),
         losses_in_words(losses),
         [
-            *_verdict(trainer, log_dir, heldout),
-            *_advice(settings, log_dir, trainer, export, heldout, losses),
+            *_verdict(trainer, heldout, verdict),
+            *_advice(settings, log_dir, trainer, export, heldout, losses, is_worse),
             *_files(settings, log_dir, trainer, output, last_is_best, len(best) == 1, parts),
         ],
     ):
@@ -82,12 +85,13 @@ def show_results(
             note(line)
 
 
-def _verdict(trainer: RSTrainer, log_dir: Path, heldout: pd.DataFrame) -> Iterator[str]:
+def _verdict(trainer: RSTrainer, heldout: pd.DataFrame, verdict: Verdict | None) -> Iterator[str]:
     """Yield a caution if the last step's validation is not in the log, as after a full disk, and the verdict."""
     if trainer.loop_settings.val_check_interval > 0 and len(heldout) and (logged := heldout.step.max()) < trainer.step:
         ends, last = (step_name(int(step), trainer.num_sft_steps) for step in (logged, trainer.step))
         yield f"caution    these scores end at {ends}, because the log has no validation of the last step, {last}"
-    yield from verdict_in_words(log_dir, heldout)
+    if verdict is not None:
+        yield from verdict.lines(trainer.num_sft_steps)
 
 
 def _advice(
@@ -97,12 +101,14 @@ def _advice(
     export: dict[str, Any],
     heldout: pd.DataFrame,
     losses: pd.Series,
+    is_worse: bool,
 ) -> Iterator[str]:
     num_prompts = trainer.train_dataloader.batch_sampler.total_samples if trainer.epoch == 0 else 0
     progress = heldout, trainer.consumed_samples, num_prompts, trainer.num_sft_steps
     more_sft = []
     worse = worse_when_finished(log_dir, heldout)
-    if not worse and (reason := reason_for_more_sft(*progress)):
+    may_continue = not (worse or is_worse)
+    if may_continue and (reason := reason_for_more_sft(*progress)):
         command = _how_to_continue(settings, trainer, log_dir, export, adds_sft=True)
         more_sft = [f"continue   more SFT may help, as {reason}: {command}"]
     yield from worse
@@ -113,7 +119,7 @@ def _advice(
         yield from [*collapse, *more_sft]
     elif trainer.monitor.text.suspects_hacking:
         yield "caution    the responses degenerated while the reward rose; read some before you use this model"
-    elif not worse and trainer.monitor.held_out.reason_to_stop() is None:
+    elif may_continue and trainer.monitor.held_out.reason_to_stop() is None:
         if trainer.is_limited_by_time:
             yield f"budget     {settings.trainer.rs.max_minutes:g} min are used up; the same command trains further"
         if more_sft:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+from nemo_aligner.common.flag_names import flag_or_setting
 from nemo_aligner.common.log import log
 from nemo_aligner.common.terminal import counting
 from nemo_aligner.data.chat.messages import is_trained
@@ -75,7 +76,9 @@ class _Survey:
         if counts["pairs"]:
             yield "SFT trains on preferred_output and ignores non_preferred_output; this is not DPO"
         if counts["earlier"]:
-            flags = "--assistant-turns all" if self._has_responses else "--every-turn"
+            flags = flag_or_setting("--every-turn", "model.data.every_turn=True")
+            if self._has_responses:
+                flags = flag_or_setting("--assistant-turns all", "model.data.assistant_turns=all")
             yield (
                 f"SFT leaves out {self._number(counts['earlier'])} of {turns} assistant turns, because it trains only "
                 f"on the answer to each conversation's last question; {flags} trains on every turn, as OpenAI does"

@@ -141,7 +141,7 @@ def chat(*texts):
     ("rows", "data", "expected"),
     [
         ([{"messages": chat(*"abcdef")}], {}, "leaves out 2 of 3 assistant turns"),
-        ([{"messages": chat(*"abcd")}], {"data_impl": "jsonl"}, "--every-turn trains on every turn"),
+        ([{"messages": chat(*"abcd")}], {"data_impl": "jsonl"}, "every_turn=True trains on every turn"),
         ([{"messages": chat(*"abcd")}], {"data_impl": "jsonl", "every_turn": True}, None),
         ([{"messages": chat(*"abcd")}], {"assistant_turns": "all"}, None),
         ([{"messages": [*chat(*"abc"), assistant("d", weight=1)]}], {}, None),

@@ -42,7 +42,7 @@ def test_otherwise_the_run_says_what_it_loses_and_shows_what_it_trains_on(log_li
     ((_, metrics),) = trainer.logger.of("train_rollouts/")
     assert "selected 20.000 (1 of 2 prompts)" in trained(metrics, 2, 0.0)
     (warning,) = (line for line in log_lines if "length limit" in line)
-    assert all(part in warning for part in ("75%", "2 of 2 prompts", "--train-on-truncated", "--end", "--max-length"))
+    assert all(part in warning for part in ("75%", "2 of 2 prompts", "train_on_truncated", "end_strings", "max_length"))
 
 
 @pytest.mark.parametrize(("first_token", "warns"), [(90, True), (10, False)])

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pandas as pd
 import pytest
 
+from nemo_aligner.common.flag_names import naming_flags
 from nemo_aligner.common.log import log
 from nemo_aligner.monitoring.selection_watch import SelectionWatch
 from nemo_aligner.sampling.settings import SelectionSettings
@@ -17,7 +18,8 @@ THRESHOLD = {"accept": {"at_least": 1.0}}
 
 
 def warnings_of(log_lines, *answers, **options) -> list[str]:
-    make_trainer(answers=dict.fromkeys(range(4), answers), **options).fit()
+    with naming_flags({}):
+        make_trainer(answers=dict.fromkeys(range(4), answers), **options).fit()
     return log_lines
 
 
@@ -38,6 +40,12 @@ def test_the_cause_is_named_once_with_only_its_remedy(log_lines, answer, options
     (line,) = warnings_of(log_lines, answer, **options)
     assert line.startswith("step 1 trained on nothing") and cause in line
     assert [each for each in REMEDIES if each in line] == list(remedies)
+
+
+@pytest.mark.parametrize("answer, options", [([1, 7], {}), ([0, EOS], {}), ([1, EOS], {"replaced": range(4)})])
+def test_a_script_is_advised_settings_and_no_flags(log_lines, answer, options):
+    make_trainer(answers=dict.fromkeys(range(4), (answer,)), rs=THRESHOLD, **options).fit()
+    assert "model.rs." in log_lines[0] and " -" not in log_lines[0]
 
 
 def watch_of(has_tools=False) -> SelectionWatch:

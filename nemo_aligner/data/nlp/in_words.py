@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import islice
 
+from nemo_aligner.common.flag_names import flag_or_setting
 from nemo_aligner.common.words import counted
 from nemo_aligner.data.chat.messages import is_trained
 from nemo_aligner.data.nlp.chats import as_chat
@@ -77,7 +78,8 @@ def _turns(file: RolloutFile, form: RecordForm) -> str:
         return ""
     calls = f" and {num_trained:,} of {num_calls:,} tool calls" if num_calls else ""
     can_add = context and form.assistant_turns != "all" and not is_preference_pair(user_columns(file[0]))
-    advice = " (--assistant-turns all adds the earlier turns)" if can_add else ""
+    all_turns = flag_or_setting("--assistant-turns all", "model.data.assistant_turns=all")
+    advice = f" ({all_turns} adds the earlier turns)" if can_add else ""
     return f"; the responses hold {len(trained):,} of {len(every):,} assistant turns{calls}{advice}"
 
 

@@ -74,6 +74,8 @@ class Verdict:
         """Yield the summary's lines: the comparison unless the model is better, and a caution if it was selected."""
         if self.is_worse or not (self.is_better or self.model is self.baseline):
             yield f"result     {self.in_words(num_sft_steps)}"
+        elif self.model is self.baseline and self.model.step > 0:
+            yield "result     no validation compares the trained model with the start; `megatron-rs evaluate` does"
         if self.num_candidates > 1 and self.model.reward > self.baseline.reward:
             yield (
                 f"selected   {step_name(self.model.step, num_sft_steps)} is the best of {self.num_candidates} steps, "

@@ -160,7 +160,7 @@ def _prompt(rollouts: pd.DataFrame, longest: int) -> dict:
         "messages": [{"role": role, "text": _shortened(text, longest)} for role, text in first.messages],
         "record": {key: _shortened(value, LONGEST_VALUE) for key, value in _others(first.record, first.messages)},
         "numResponses": int(by_turn.num_responses.sum()),
-        "rewards": [_number(by_turn.mean_reward.get(turn, np.nan)) for turn in range(first.num_turns)],
+        "rewards": [_number(by_turn.mean_reward.get(turn, np.nan)) for turn in range(int(first.num_turns))],
         "responses": [
             {"turns": _turns(each, longest), "reward": _number(each.reward), "note": each.note}
             | ({"values": each.of_reward} if each.of_reward else {})

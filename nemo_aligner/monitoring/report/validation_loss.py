@@ -34,7 +34,9 @@ def losses_in_words(losses: pd.Series) -> list[str]:
         lines.append(f"best       step {best}, loss {losses[best]:.4f}")
         lines.append(f"{INDENT}the loss has risen since, which may be overfitting")
     if losses.idxmin() == 0 and len(losses) > 1:
-        lines.append("caution    no step has a lower validation loss than the start; lower --lr, or add data")
+        lines.append(
+            "caution    no step has a lower validation loss than the start; lower the learning rate, or add data"
+        )
     return lines
 
 

@@ -79,6 +79,11 @@ def test_an_edit_to_the_reward_does_not_clear_a_worse_model(tmp_path, earlier, l
     assert verdict.is_worse == is_worse == any(" is worse than " in line for line in verdict.lines())
 
 
+def test_a_model_that_was_never_compared_with_the_start_says_so(cli):  # noqa: F811
+    log_validations(Path("run"), 20, [3], first_step=1)
+    assert "no validation compares the trained model with the start" in cli("report run")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("rewards", REWARDS)
 def test_an_unchanged_model_rarely_gets_an_alarm(rewards):

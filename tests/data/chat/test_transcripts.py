@@ -157,7 +157,7 @@ def test_only_the_completion_is_trained(rollouts):
 def test_the_number_of_trained_turns_is_reported(rollouts, path):
     rollouts({"messages": [QUESTION, *TURNS, *LATER], "tools": TOOLS})
     last, every = (responses_in_words(str(path), RecordForm(assistant_turns=which)) for which in ("last", "all"))
-    assert "1 of 3 assistant turns and 0 of 1 tool calls (--assistant-turns all" in last
+    assert "1 of 3 assistant turns and 0 of 1 tool calls (model.data.assistant_turns=all" in last
     assert every.endswith("3 of 3 assistant turns and 1 of 1 tool calls")
 
 

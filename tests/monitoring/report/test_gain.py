@@ -7,6 +7,7 @@ import pytest
 from nemo_aligner.distributed.termination import StopRequested
 from nemo_aligner.monitoring.report.finished_prompts import finished_in_words, worse_when_finished
 from nemo_aligner.monitoring.report.page import write_page
+from nemo_aligner.monitoring.report.result import verdict_of
 from nemo_aligner.monitoring.report.run_files import read_rollouts, read_warnings
 from nemo_aligner.monitoring.report.scores import changes
 from nemo_aligner.run import results
@@ -31,9 +32,9 @@ def test_scores_that_end_before_the_last_step_get_a_caution(tmp_path, one_proces
     write_validations(tmp_path, "rw" * 10, "rw" * 10)
     heldout, trainer = read_rollouts(tmp_path, "val"), make_trainer(**VALIDATING)
     trainer.step = last = int(heldout.step.max())
-    assert "not measurably better" in " ".join(results._verdict(trainer, tmp_path, heldout))
+    assert "not measurably better" in " ".join(results._verdict(trainer, heldout, verdict_of(tmp_path)))
     trainer.step += 2
-    line, _ = results._verdict(trainer, tmp_path, heldout)
+    line, _ = results._verdict(trainer, heldout, verdict_of(tmp_path))
     assert f"these scores end at step {last}" in line and line.endswith(f"step {last + 2}")
 
 
@@ -52,7 +53,7 @@ def test_a_model_that_only_learned_to_finish_gets_a_warning(tmp_path, one_proces
     trainer = make_trainer()
     monkeypatch.setattr(results, "collapse_of_run", lambda _: [])
     monkeypatch.setattr(results, "reasons_to_continue", lambda *_: ["the reward rose"])
-    advice = list(results._advice(None, tmp_path, trainer, {}, heldout, []))
+    advice = list(results._advice(None, tmp_path, trainer, {}, heldout, [], is_worse=False))
     assert advice == worse_when_finished(tmp_path, heldout)
 
 
