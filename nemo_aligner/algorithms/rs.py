@@ -291,7 +291,9 @@ class RSTrainer(Position):
             if not self._shortcuts.keeps_kv_cache:
                 self._leave_inference()
             with self.timer("select"):
-                kept = self.select([each for each in rollouts if each.reward is not None])
+                kept = self.select(
+                    [each for each in rollouts if each.reward is not None and not each.prompt.is_padding]
+                )
             count(0)  # undoes the count of `generate`: our caller counts these prompts
         num_comparable = self.top_n_rollouts if self._budget.is_adaptive else self.num_rollouts_per_prompt
         max_samples = self.max_rollouts_per_prompt or num_comparable
@@ -436,6 +438,8 @@ class RSTrainer(Position):
         size, eos_id = self.cfg.model_gbs, self.model.tokenizer.eos_id
         most_prompts = self._sft_batch_size if self._split == "sft" else None
         num_steps = count_updates(self.num_prompts_per_step, self.top_n_rollouts, size, most_prompts)
+        if (num_prompts := self._num_prompts_sampled) < self.num_prompts_per_step:
+            num_steps = math.ceil(num_prompts * self.top_n_rollouts / size)
         if self._step_state.rows is not None and are_equal_columns(rows, _training_columns(self._step_state.rows)):
             rows = self._step_state.rows  # an override has changed nothing
         may_be_changed = not (self._shortcuts.skips_padding and is_intact(rows))
@@ -470,7 +474,9 @@ class RSTrainer(Position):
             self._advance_save()
         if not trained_rows:
             raise ValueError("run_training got no batch: there are no rollouts to train on")
-        if any(trained_rows) or not self._step_state.is_in_fit:  # otherwise `SelectionWatch` names the cause
+        is_whole_step = self._num_prompts_sampled == self.num_prompts_per_step
+        # `SelectionWatch` names the cause if a step of `fit` has trained on nothing.
+        if is_whole_step and (any(trained_rows) or not self._step_state.is_in_fit):
             name = step_name(self.step + 1, self.num_sft_steps)
             warn_of_empty_batches(name, trained_rows, self.cfg.model_gbs, self.acceptance is not None)
         num_updates = sum(map(bool, trained_rows)) - (self.num_skipped_updates - num_skipped_before)
@@ -619,6 +625,12 @@ class RSTrainer(Position):
     def is_supervised(self) -> bool:
         """Whether the current step learns responses of its data, not of the model."""
         return self.has_responses or self._split == "sft"
+
+    @property
+    def _num_prompts_sampled(self) -> int:
+        """The prompts of the current step, which are fewer than usual in the last step of an SFT epoch."""
+        samples = self._step_state.samples
+        return samples[-1].num_prompts if samples else self.num_prompts_per_step
 
     @property
     def _split(self) -> str:

@@ -32,6 +32,7 @@ from nemo_aligner.common.terminal import show, waiting, without_escapes
 from nemo_aligner.common.words import counted
 from nemo_aligner.configuration.command_line import exit_on_config_error
 from nemo_aligner.configuration.config import RunConfig, resolve_config
+from nemo_aligner.configuration.continuing import checkpoint_to_resume
 from nemo_aligner.configuration.draft import Draft
 from nemo_aligner.convert.export.prompt import usage_in_words
 from nemo_aligner.convert.hf_source import open_source
@@ -39,6 +40,7 @@ from nemo_aligner.data.chat.template import may_reason
 from nemo_aligner.data.nlp.builders import build_dataset_generic
 from nemo_aligner.data.nlp.data_files import count_split_prompts, data_in_words
 from nemo_aligner.data.nlp.datasets import RLHFDataset
+from nemo_aligner.data.nlp.held_out import count_kept
 from nemo_aligner.data.nlp.prompt_tokens import prompt_ids, text_of_record
 from nemo_aligner.data.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.distributed.launch.quiet_terminal import show_only_notes
@@ -183,17 +185,28 @@ def _summary(request: TrainRequest, draft: Draft, config: RunConfig, example: Ex
         yield f"answer     {quoted(str(answer), 60)}"
 
 
+def _count_split(config: RunConfig) -> tuple[int, int]:
+    """Return the numbers of training and of validation prompts. A resumed run keeps its validation set."""
+    data = config.values.model.data
+    num_trained, num_held_out = count_split_prompts(data)
+    if checkpoint_to_resume(config.values) is None or data.get("held_out") is not None:
+        return num_trained, num_held_out
+    num_kept = count_kept(Path(config.values.exp_manager.explicit_log_dir)) or num_held_out
+    is_one_list = not isinstance(data.data_prefix, Mapping)
+    return (num_trained + num_held_out - num_kept if is_one_list else num_trained), num_kept
+
+
 def _num_steps(config: RunConfig) -> int:
     """Return the number of steps of the whole run, including the SFT steps."""
     model, loop = config.settings.model, config.settings.trainer.rs
-    num_trained, _ = count_split_prompts(config.values.model.data)
+    num_trained, _ = _count_split(config)
     of_epochs = loop.max_epochs * count_epoch_steps(num_trained, model.rs.num_rollout_samples, model.data.drop_last)
     return of_epochs if loop.max_steps < 0 else min(of_epochs, model.rs.sft_steps + loop.max_steps)
 
 
 def _split_in_words(config: RunConfig) -> str:
     model = config.settings.model
-    num_trained, num_held_out = count_split_prompts(config.values.model.data)
+    num_trained, num_held_out = _count_split(config)
     training = rows_in_words(_num_steps(config) * model.rs.num_rollout_samples, num_trained, "training")
     if config.settings.trainer.rs.val_check_interval == 0:
         return f"{training}, and no validation"

@@ -88,7 +88,7 @@ def _finish(tally: Tally, settings: OfflineSettings, owner: JobFolder, rollouts:
     if tally.num_responses:
         say(f"rollouts   {outputs.place_of(rollouts)}: {_responses_in_words(tally, settings)}")
     if output != rollouts and (tally.num_examples or not num_failed):
-        remedy = "raise -n: the same command then reuses the saved responses"
+        remedy = "check --reward and --min-reward, or raise -n: the same command then reuses the saved responses"
         _report_examples(tally, settings.selection, outputs.place_of(output), remedy)
     if not num_failed:
         owner.remove()
@@ -113,7 +113,7 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
     file, name = ResponseFile(path, settings.form), settings.selection.threshold_on
     if name is not None and f"{PART_PREFIX}{name}" not in file.records.columns:
         raise ConfigError(f"--min-reward {name}=...: {path} has no column {PART_PREFIX}{name}; correct the name")
-    selection = without_failures(settings.selection, file.groups())
+    selection = without_failures(settings.selection, (row.rollout() for row in file.rows("reading")))
     with outputs.writing(output) as staged:
         tally = write_dataset(file.groups(), selection, None, staged)
     for line in tally.skipped_in_words():
@@ -122,7 +122,9 @@ def select(path: str, settings: OfflineSettings, output: Path) -> None:
         raise ConfigError(f"{path}: no response has a reward; add them with `megatron-rs score`")
     say(f"prompts    {tally.outcomes['written']:,} of {tally.num_prompts:,} give an example")
     say(f"rollouts   {path}: {_responses_in_words(tally, settings)}")
-    _report_examples(tally, selection, outputs.place_of(output), "sample more responses")
+    _report_examples(
+        tally, selection, outputs.place_of(output), "check the file's rewards, or give a lower --min-reward"
+    )
     report_displaced(outputs)
 
 
@@ -152,7 +154,7 @@ def _why_no_examples(tally: Tally, selection: DatasetSettings, remedy: str) -> s
     if tally.failed_grades.has_few_valid:
         return "almost no answer satisfies the response format"
     lacking = "an accepted response" if selection.format == "sft" else "both a chosen and a rejected response"
-    return f"no prompt has {lacking}; check --reward and --min-reward, or {remedy}"
+    return f"no prompt has {lacking}; {remedy}"
 
 
 def _report_examples(tally: Tally, selection: DatasetSettings, output: Path, remedy: str) -> None:

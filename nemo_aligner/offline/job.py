@@ -403,7 +403,8 @@ class Job(contextlib.ExitStack):
 
     def write(self, sampler: Sampler, outputs: Outputs, rollouts: Path, dataset: Path | None = None) -> Tally:
         """Write the saved responses, the selected dataset and the list of failed prompts, and return their counts."""
-        self.settings = replace(self.settings, selection=without_failures(self.settings.selection, sampler.groups()))
+        responses = (rollout for group in sampler.groups() for rollout in group)
+        self.settings = replace(self.settings, selection=without_failures(self.settings.selection, responses))
         groups = counting(sampler.groups(), "writing", len(self.prompts))
         failed = sibling(dataset or rollouts, "failed")
         with contextlib.ExitStack() as stack:

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from nemo_aligner.data.rollout import Rollout
 from nemo_aligner.offline.settings import DatasetSettings
-from nemo_aligner.sampling.failure import passing_threshold
+from nemo_aligner.sampling.failure import SELECTED_WITH, has_failures, passing_threshold
 from nemo_aligner.sampling.selection import Acceptance, first_matching, select_rollouts
 
 
@@ -20,11 +20,25 @@ def num_wanted(selection: DatasetSettings) -> int:
     return (selection.keep or 1) * (2 if selection.format == "preference" else 1)
 
 
-def without_failures(selection: DatasetSettings, groups: Iterable[Sequence[Rollout]]) -> DatasetSettings:
-    """Return `selection` with the `passing_threshold` of all responses, if it has no threshold for its SFT examples."""
-    if selection.format != "sft" or selection.min_reward is not None:
+def without_failures(selection: DatasetSettings, rollouts: Iterable[Rollout]) -> DatasetSettings:
+    """Return `selection` with a threshold for its SFT examples, by default the `passing_threshold` of all responses.
+
+    If a reader would take the lowest of the accepted rewards for a failure, the examples get a column with the
+    threshold, which shows that they are selected already.
+    """
+    if selection.format != "sft":
         return selection
-    return replace(selection, min_reward=passing_threshold(rollout.reward for group in groups for rollout in group))
+    acceptance = _acceptance(selection)
+    rewards = {
+        rollout.reward
+        for rollout in rollouts
+        if rollout.reward is not None and rollout.is_judged and (acceptance is None or acceptance.passes(rollout))
+    }
+    if acceptance is None:
+        threshold = passing_threshold(rewards)
+        selection = replace(selection, min_reward=threshold)
+        rewards = {reward for reward in rewards if threshold is not None and reward >= threshold}
+    return replace(selection, writes_threshold=has_failures(rewards))
 
 
 def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:
@@ -53,8 +67,9 @@ def examples(rollouts: Sequence[Rollout], selection: DatasetSettings) -> Iterato
     accepted, rejected = accepted_and_rejected(rollouts, selection)
     with_reasoning = selection.with_reasoning
     if selection.format == "sft":
+        threshold = {SELECTED_WITH: selection.min_reward} if selection.writes_threshold else {}
         for each in accepted:
-            yield {**each.parsed.sft_row(each.prompt.record, with_reasoning), "reward": each.reward}
+            yield {**each.parsed.sft_row(each.prompt.record, with_reasoning), "reward": each.reward, **threshold}
         return
     for pair in zip(accepted, rejected, strict=False):
         prompt, other_prompt = (each.parsed.prompt_columns(each.prompt.record) for each in pair)

@@ -48,6 +48,7 @@ class DatasetSettings:
         is_adaptive: sampling stops as soon as a prompt has enough responses to keep.
         threshold_on: the name of the reward to which `min_reward` applies; None for the sum.
         with_reasoning: examples include the responses' reasoning.
+        writes_threshold: SFT examples have a column with `min_reward`.
     """
 
     num_samples: int = 1
@@ -57,6 +58,7 @@ class DatasetSettings:
     is_adaptive: bool = False
     threshold_on: str | None = None
     with_reasoning: bool = True
+    writes_threshold: bool = field(default=False, repr=False)
 
     @property
     def identity(self) -> str:

@@ -1,9 +1,11 @@
 """Decides which responses have failed when no threshold is given. Imports neither torch nor NeMo."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import numpy as np
+
+SELECTED_WITH = "min_reward"  # a column of SFT examples, none of which has failed
 
 
 def passing_threshold(rewards: Iterable[float | None]) -> float | None:
@@ -20,3 +22,9 @@ def passing_threshold(rewards: Iterable[float | None]) -> float | None:
     # `Acceptance` compares in float32, where the next reward may equal the lowest.
     higher = (reward for reward in sorted(scored) if np.float32(reward) > np.float32(lowest))
     return next(higher, lowest if lowest > 0 else 1.0)
+
+
+def has_failures(rewards: Collection[float | None]) -> bool:
+    """Return whether one of the rewards is below their `passing_threshold`."""
+    threshold = passing_threshold(rewards)
+    return threshold is not None and any(reward is not None and reward < threshold for reward in rewards)

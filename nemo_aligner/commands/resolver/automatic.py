@@ -53,7 +53,7 @@ from nemo_aligner.run.memory.inputs import longest_prompt, longest_with_answer, 
 from nemo_aligner.run.memory.packs import plan_spare_memory, plan_with_packs
 from nemo_aligner.run.memory.sizing import LONGEST_PROMPT, OPTIMIZER, RESERVED, TARGETS, Sizing
 from nemo_aligner.run.policy import context_of
-from nemo_aligner.sampling.failure import passing_threshold
+from nemo_aligner.sampling.failure import SELECTED_WITH, has_failures, passing_threshold
 
 _PER_STEP_AND_REPLICA = {"cpu": 16, "gpu": 64}  # prompts
 _PER_PROMPT = 8  # responses
@@ -306,16 +306,25 @@ def _for_responses(data: Data, draft: Draft) -> Iterator[Choice]:
     files = [RolloutFile(path, _form(draft)) for path in data.trained]
     prompts = [file[row] for file in files for row in range(len(file))]
     most = max(len(prompt["rollouts"]) for prompt in prompts)
-    rewards = {each["reward"] for prompt in prompts for each in prompt["rollouts"] if SCHEMA_ERROR not in each}
-    threshold = passing_threshold(rewards)
-    has_failures = threshold is not None and any(reward is not None and reward < threshold for reward in rewards)
-    if has_failures:
-        yield Choice("model.rs.accept.at_least", threshold, "the lowest reward of the data is a failure")
+    rewards = _rewards_in(files)
+    # `generate` has filtered its examples, so their lowest reward is no failure.
+    unselected = [file for path, file in zip(data.trained, files, strict=True) if not _is_selected(path, draft)]
+    if has_failures(unfiltered := _rewards_in(unselected)):
+        yield Choice("model.rs.accept.at_least", passing_threshold(unfiltered), "the data's lowest reward is a failure")
     is_scored = any(has_rewards(_form(draft).open(path), _form(draft)) for path in data.trained)
-    if most > 1 and (not is_scored or (len(rewards) == 1 and not has_failures)):
+    if most > 1 and (not is_scored or (len(rewards) == 1 and not has_failures(rewards))):
         yield Choice("model.rs.top_n_rollouts", most, "no reward ranks the responses to a prompt")
     yield Choice(_SAMPLES, max(most, model.rs.top_n_rollouts), "the most that a prompt has in the file")
     yield from _for_steps(num_trained, draft, data.updates or 1, bool(data.updates))
+
+
+def _is_selected(path: str, draft: Draft) -> bool:
+    return SELECTED_WITH in _form(draft).open(path).columns
+
+
+def _rewards_in(files: Sequence[RolloutFile]) -> set[float | None]:
+    responses = (response for file in files for row in range(len(file)) for response in file[row]["rollouts"])
+    return {response["reward"] for response in responses if SCHEMA_ERROR not in response}
 
 
 def _by_split(trained: Sequence[str], validation: Sequence[str]) -> dict[str, list[str]]:

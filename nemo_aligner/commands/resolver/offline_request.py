@@ -146,9 +146,11 @@ def _selection(flags: Flags, rewards: Rewards, file: str | None) -> DatasetSetti
         (f"keeping {least} responses per prompt", not is_file, f"-n {least} or more", n >= least),
     )
     if flags.min_reward is None and (kind == "sft" or keep is not None):
-        check_single_reward(reward_parts(form_of(flags).open(file)) if file else rewards.sources, may_rank=keep is None)
+        check_single_reward(
+            reward_parts(form_of(flags).open(file)) if file else rewards.sources, may_rank=keep is None or is_file
+        )
     is_positive = all(each.weight > 0 for each in rewards.sources.values())
-    if threshold is None and keep is not None:
+    if flags.min_reward is None and keep is not None:
         threshold = 1.0
     elif flags.min_reward is None and kind != "rollouts" and len(rewards.targets) == 1 and is_positive:
         threshold = built_in_threshold(rewards.targets[0])
@@ -156,7 +158,7 @@ def _selection(flags: Flags, rewards: Rewards, file: str | None) -> DatasetSetti
 
 
 def _threshold(flags: Flags, rewards: Rewards, is_file: bool) -> tuple[str | None, float | None]:
-    if flags.min_reward is None or ranks_by_sum(flags):
+    if flags.min_reward is None or ranks_by_sum(flags, samples=not is_file):
         return None, None
     names = [*rewards.sources, *(["environment"] if flags.environment else [])]
     return threshold_of(flags.min_reward, names if names and not is_file else None)

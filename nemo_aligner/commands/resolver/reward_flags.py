@@ -110,10 +110,10 @@ def check_environment_weight(weight: float | None, has_environment: bool, target
         raise ConfigError("--environment-weight 0 leaves no reward; give --reward")
 
 
-def ranks_by_sum(flags: Flags) -> bool:
-    """Return whether `--min-reward none` is given. Raises ConfigError if `--keep`, which needs a threshold, is too."""
+def ranks_by_sum(flags: Flags, samples: bool) -> bool:
+    """Return whether `--min-reward none` is given. Raises ConfigError if the command `samples` with `--keep`."""
     is_given = str(flags.min_reward).lower() == NO_THRESHOLD and flags.min_reward is not None
-    if is_given and flags.keep is not None and not flags.rollouts:
+    if is_given and flags.keep is not None and samples:
         raise ConfigError("--keep samples until responses reach a threshold; give --min-reward a number, or use -n")
     return is_given
 

@@ -262,7 +262,7 @@ def _flag_settings(flags: Flags) -> Iterator[tuple[str, str, object]]:
             raise ConfigError(f"--keep {flags.keep} needs at least as many samples per prompt, not -n {flags.n}")
         is_adaptive = flags.keep is not None and not any(map(is_majority_vote, flags.reward or ()))
         yield "n", BUDGET if is_adaptive else "model.rs.num_rollouts_per_prompt", flags.n
-    if ranks_by_sum(flags):
+    if ranks_by_sum(flags, samples=not flags.rollouts):
         if not flags.rollouts:  # a file's threshold follows from its lowest reward
             yield "min_reward", _THRESHOLD, None
             yield "min_reward", "model.rs.accept.reward", None
@@ -448,7 +448,7 @@ def _check_threshold(request: TrainRequest, flags: Flags) -> None:
     draft = request.draft
     model = draft.settings.model
     is_sft = model.data.data_impl == "rollouts"
-    if is_sft and "=" in str(flags.min_reward) and not flags.reward:
+    if is_sft and "=" in str(flags.min_reward):
         raise ConfigError(
             f"--rollouts takes a threshold only for the column `reward`; select with `megatron-rs generate "
             f"{request.data.trained[0]} --min-reward {flags.min_reward} --output sft.jsonl`, and train on that file"

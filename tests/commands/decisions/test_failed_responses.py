@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 import nemo_aligner
@@ -79,6 +80,15 @@ def test_sft_leaves_them_out(cli, tiny_nemo, rewards, passing):  # noqa: F811
     assert [row for row, reward in scored.items() if threshold is None or reward >= threshold] == passing
 
 
+@pytest.mark.parametrize("flags", ["", "--min-reward 0.5"])
+@pytest.mark.parametrize(("rewards", "passing"), CASES[:3])
+def test_the_examples_of_generate_are_not_filtered_again(cli, tiny_nemo, rewards, passing, flags):  # noqa: F811
+    write("scored.jsonl", rows_of(rewards))
+    cli("generate scored.jsonl --output sft.jsonl", flags)
+    draft = resolve(request_of(str(tiny_nemo), {"rollouts": ["sft.jsonl"]}), stored_config(tiny_nemo)).draft
+    assert len(read("sft.jsonl")) == len(passing) and draft["model.rs.accept.at_least"] is None
+
+
 @pytest.mark.parametrize(("rewards", "passing"), [CASES[0], CASES[1], CASES[5], CASES[6]])
 def test_evaluate_counts_them_as_no_pass(cli, rewards, passing):  # noqa: F811
     Path("given.py").write_text(f"def f(responses):\n    return [{rewards}[int(text)] for text in responses]\n")
@@ -123,8 +133,11 @@ def test_sft_sends_a_threshold_on_one_reward_to_generate(cli, parts, tiny_nemo):
 
 
 @pytest.mark.parametrize(("choice", "kept"), [("even=1", ["0"]), ("none", ["0", "1"]), ("None", ["0", "1"])])
-def test_each_choice_selects_from_a_file(cli, parts, choice, kept):  # noqa: F811
-    cli(SEVERAL[2], "--min-reward", choice)
+@pytest.mark.parametrize("source", ["parts.jsonl", "parts.csv", "parts.jsonl --keep 1"])
+def test_each_choice_selects_from_a_file(cli, parts, source, choice, kept):  # noqa: F811
+    pd.DataFrame(read("parts.jsonl")).to_csv("parts.csv", index=False)
+    assert "there are several rewards" in cli("generate", source, "--output sft.jsonl", code=2)
+    cli("generate", source, "--output sft.jsonl --min-reward", choice)
     assert [row["messages"][-1]["content"] for row in read("sft.jsonl")] == kept
 
 

@@ -37,12 +37,14 @@ def test_sft_without_rewards_trains_on_all_turns(cli, tiny_nemo, columns, given,
 def test_sft_trains_on_every_row_once_per_epoch(cli, tiny_nemo, devices):  # noqa: F811
     write("r.jsonl", [{"text": f"fox {row}", "response": "the dog"} for row in range(5)])
     command = "train", tiny_nemo, "--rollouts", "r.jsonl", "--batch-size", 4, "--devices", devices
+    command += ("--updates", 2)
     said = in_a_process(*command) + in_a_process(*command, "--epochs", 2)
     lines = [line for log in Path("runs/rs/rollouts").glob("train_rank*") for line in read(log) if line["trained_on"]]
     assert sorted((line["step"] // 2, line["prompt_index"]) for line in lines) == [
         (epoch, row) for epoch in range(2) for row in range(5)
     ]
     assert "step 4/4" in said and " of 4 prompts" not in said and "leaves out" not in said
+    assert "loss 0.000" not in said and "were trainable" not in said
 
 
 @pytest.mark.parametrize(("dropped", "consumed", "position"), [(True, 8, 12), (True, 12, 16), (False, 12, 12)])
