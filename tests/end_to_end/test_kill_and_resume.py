@@ -262,7 +262,8 @@ def test_a_checkpoint_that_cannot_be_restored_is_named_in_one_line(workplace, zy
 @pytest.mark.slow
 def test_a_run_that_could_judge_nothing_leaves_the_weights_and_continues(workplace, zygote):
     (workplace / "nulls.py").write_text("def reward(prompts, responses):\n    return [None] * len(prompts)\n")
-    run(zygote, workplace, "unjudged", "model.rs.reward.target=nulls.py:reward", "trainer.rs.max_steps=1")
+    settings = "model.rs.reward.target=nulls.py:reward", "trainer.rs.max_steps=1", "trainer.rs.val_check_interval=0"
+    run(zygote, workplace, "unjudged", *settings)
     first = newest_complete_checkpoint(workplace / "unjudged/checkpoints")
     assert read_counters(first) == {"step": 1, "consumed_samples": G, "epoch": 0, "rs_optimization_step": K}
     (workplace / "untrained/checkpoints").mkdir(parents=True)

@@ -20,7 +20,7 @@ def train(tiny_hf, tmp_path, monkeypatch):
     AutoModelForCausalLM.from_pretrained(tiny_hf).bfloat16().save_pretrained("model")
     Path("mine.py").write_text(PEAK)
     small = {"batch_size": 4, "samples_per_prompt": 2, "max_length": 4, "train_on_truncated": True}
-    small |= {"prompts": [{"text": f"fox {n}"} for n in range(20)], "reward": "mine.py:peak"}
+    small |= {"prompts": [{"text": f"fox {n}"} for n in range(40)], "reward": "mine.py:peak"}
     return lambda model, **more: nemo_aligner.train(model, **small, **more)
 
 
