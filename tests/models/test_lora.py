@@ -407,8 +407,8 @@ LORA = "peft.lora_tuning"
         ),
         ({"peft.lora_tuning": None}, r"model\.peft\.lora_tuning\.target_modules is not set"),
         ({"perform_initialization": False}, r"model\.peft\.peft_scheme=lora needs model\.perform_initialization=True"),
-        ({"expert_model_parallel_size": 2}, r".*lora needs model.expert_model_parallel_size=1"),
-        ({"activation": "swiglu"}, r".*lora for mlp_fc1 needs model\.activation=fast-swiglu"),
+        ({"expert_model_parallel_size": 2}, r".*lora needs ..model.expert_model_parallel_size=1"),
+        ({"activation": "swiglu"}, r".*lora for mlp_fc1 needs \+\+model\.activation=fast-swiglu"),
     ],
     ids=str,
 )  # fmt: skip

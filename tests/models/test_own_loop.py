@@ -119,7 +119,7 @@ def test_a_change_that_cannot_apply_is_an_error(restore, key, value, message):
         ({"tensor_model_parallel_size": 2}, "processes=1 must be a multiple of model.tensor_model_parallel_size=2"),
         ({"rs": {"max_length": 4}}, r"move it to model\.rs\.length_params\.max_length"),
         ({"rs": {"temperature": 0.5}}, r"move it to model\.rs\.sampling_params\.temperature"),
-        ({"activations_checkpoint_granularity": "full"}, "needs activations_checkpoint_method=uniform or block"),
+        ({"activations_checkpoint_granularity": "full"}, "model.activations_checkpoint_method=uniform or block"),
         ({"model": {"optim": {"lr": 0.1}}}, r"give only that section, cfg\.model"),
         ({"micro_batch_size": 3}, "model.global_batch_size=1 must be a multiple of model.micro_batch_size=3"),
     ],
