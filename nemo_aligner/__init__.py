@@ -46,6 +46,7 @@ def _adapt_nemo(_) -> None:
     compat.apply()  # before the imports below, which need it
 
     from nemo_aligner.checkpoint.log_folder import starting_in
+    from nemo_aligner.common.secrets import hidden_arguments
     from nemo_aligner.compat.nemo import command_log, gpt_settings, no_transformer_engine, resume
     from nemo_aligner.layers.all_heads_norm import AllHeadsNorm
     from nemo_aligner.layers.config import GPTConfig, is_beyond_nemo
@@ -53,7 +54,6 @@ def _adapt_nemo(_) -> None:
     from nemo_aligner.layers.norm import Norm
     from nemo_aligner.layers.sharded_module import ShardedModule
     from nemo_aligner.layers.spec import get_block_spec
-    from nemo_aligner.rewards.private_options import hidden_arguments
 
     gpt_settings.apply(GPTConfig, customize_)
     no_transformer_engine.apply(get_block_spec, is_beyond_nemo, (Norm, AllHeadsNorm, ShardedModule))

@@ -28,6 +28,7 @@ from nemo_aligner.commands.resolver.stored_run import StoredRun
 from nemo_aligner.commands.resolver.train_request import TrainRequest
 from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.commands.train import check_can_export, check_responses
+from nemo_aligner.common.caller import current_caller
 from nemo_aligner.common.terminal import show, waiting, without_escapes
 from nemo_aligner.common.words import counted
 from nemo_aligner.configuration.command_line import exit_on_config_error
@@ -99,7 +100,8 @@ def dry_run(
         config, tokenizer = resolve_config(draft.values, stored), load_tokenizer(model)
         check_checkpoint(config.values)
     if not is_terminal:
-        print(as_yaml(draft))
+        # The command's output is a config file, but that of a Python call goes into a notebook or a log.
+        print(as_yaml(draft, hides_secrets=current_caller() is not None))
     tools = user_code.tools(config.scoring)
     example, answer = _first_example(request.data.trained[0], config, tokenizer, tools)
     write = partial(show, on=Console()) if is_terminal else lambda line: print(without_escapes(f"# {line}").rstrip())

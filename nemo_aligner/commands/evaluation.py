@@ -14,6 +14,7 @@ import nemo_aligner.compat.quiet_imports  # noqa: F401  must come first: it sile
 from nemo_aligner.commands.interruptions import ending_in_one_line
 from nemo_aligner.common.coverage import check_coverage
 from nemo_aligner.common.log import log, warn_once
+from nemo_aligner.common.secrets import hidden
 from nemo_aligner.common.terminal import INDENT, counting
 from nemo_aligner.common.words import counted
 from nemo_aligner.data.files.records import RecordFile
@@ -339,4 +340,4 @@ def _notes(settings: OfflineSettings, samples: bool) -> dict[str, object]:
         notes |= {name: value for name in ("precision", "rounding") if (value := getattr(settings, name))}
         notes |= {"extra_body": sampling.extra_body} if sampling.extra_body else {}
         notes |= {**sampling.params, **(asdict(tools) if tools.environment or tools.tools else {})}
-    return notes
+    return hidden(notes)

@@ -16,7 +16,7 @@ from nemo_aligner.commands.subclasses import Subclasses
 from nemo_aligner.common.flag_names import naming_flags
 from nemo_aligner.common.log import log
 from nemo_aligner.configuration.flags import DECLARED, FUNCTION, REWARD_SEES, Flags, spelled, spellings
-from nemo_aligner.convert.export.options import ExportOptions, is_folder_output, prompt_parts_of
+from nemo_aligner.convert.export.options import ExportOptions, prompt_parts_of
 from nemo_aligner.distributed.launch.fast_imports import freezing_imports, long_lived_objects, owning_the_process
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.graders.openai.job_file import is_grader_file
@@ -147,8 +147,8 @@ def _check_and_train(
     from nemo_aligner.run.user_code import UserCode
 
     with exit_on_config_error(), explaining_a_full_disk("repeat the command"), contextlib.ExitStack() as stack:
-        if flags.with_prompt and not is_folder_output(output):
-            raise ConfigError("--with-prompt applies to an export; give a folder as --output, or leave out the flag")
+        if flags.with_prompt and output is None:
+            raise ConfigError("--with-prompt applies to an export; give --output, or leave out the flag")
         if not flags.dry_run:
             check_unused_nodes(is_training=True)
             meet_hosts(flags.collective_timeout)

@@ -39,6 +39,7 @@ from nemo_aligner.convert.export.modelfile import mention_modelfile
 from nemo_aligner.convert.export.options import PromptParts, is_folder_output
 from nemo_aligner.convert.export.precision import has_same_weights, mention_precision
 from nemo_aligner.convert.export.prompt import check_prompt, fitted_to, mention_usage, prompt_to_add, warn_of_removal
+from nemo_aligner.convert.export.shared_archive import write_archive
 from nemo_aligner.distributed.launch.launcher import is_first_process
 from nemo_aligner.distributed.launch.quiet_terminal import show_only_notes
 from nemo_aligner.errors import PAUSED, CommandFailed, ConfigError
@@ -210,7 +211,7 @@ def _hand_over(folder: RunFolder, draft: Draft, base: Path) -> None:
         advice = "export that file with `megatron-rs convert`; `train` would repeat the steps that no checkpoint has"
     try:
         with failing(advice), waiting("exporting the model"):
-            place = folder.export(partial(_write_folder, folder, settings, base, given))
+            place = folder.export(partial(_write_output, folder, settings, base, given))
     except CommandFailed as error:
         raise CommandFailed(f"{folder.output} is not written, but {safe}: {error}") from None
     if place is not None:
@@ -232,7 +233,10 @@ def _hand_over(folder: RunFolder, draft: Draft, base: Path) -> None:
     report_displaced(folder.outputs)
 
 
-def _write_folder(run: RunFolder, settings: RunSettings, base: Path, precision: str | None, folder: Path) -> None:
+def _write_output(run: RunFolder, settings: RunSettings, base: Path, precision: str | None, folder: Path) -> None:
+    if not is_folder_output(run.output):
+        write_archive(run.archive, folder, run.export_options.prompt_parts)
+        return
     whole, lora = (base, str(run.archive)) if has_adapters(settings.model) else (run.archive, None)
     options = replace(run.export_options, rounding=settings.model.rs.rounding)
     nemo_to_hf.export(str(whole), str(folder), precision, lora, **asdict(options))

@@ -15,6 +15,7 @@ from omegaconf.errors import OmegaConfBaseException
 from nemo_aligner.algorithms.progress import NUM_PROMPTS
 from nemo_aligner.checkpoint.resuming import newest_complete_checkpoint, read_run_state
 from nemo_aligner.common.log import log
+from nemo_aligner.common.secrets import is_hidden
 from nemo_aligner.common.settings import leaves
 from nemo_aligner.configuration.command_line import CONFIGS
 from nemo_aligner.configuration.draft import Draft, Origin
@@ -27,7 +28,6 @@ from nemo_aligner.configuration.run_settings import (
 )
 from nemo_aligner.configuration.stored_code import check_stored_setting
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.private_options import is_hidden
 
 # The length of a schedule follows from that of the run.
 _OF_EACH_START = {PRETRAINED, NUM_PROMPTS, "model.optim.sched.max_steps", *UNTRACKED_KEYS}
@@ -78,7 +78,9 @@ def _take_stored(draft: Draft, own_keys: Sequence[str], stored: dict, checkpoint
     for key in open_keys:
         if _value(as_it_was if _is_interpolation(cfg, key) else cfg, key) != wanted[key]:
             if is_hidden(wanted[key]):
-                raise ConfigError(f"{checkpoint} does not store its reward's options; give the reward and {key} again")
+                raise ConfigError(
+                    f"{checkpoint} does not store {key}, as it can hold a secret; give it again with its reward or tool"
+                )
             check_stored_setting(key, wanted[key], checkpoint)
             draft.set(key, wanted[key], Origin.RESUMED, AS_BEFORE)
             changed.append(key)

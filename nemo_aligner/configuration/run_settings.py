@@ -12,6 +12,7 @@ from nemo_aligner.algorithms.settings import RSSettings
 from nemo_aligner.common.flag_names import assigned, run_folder_setting
 from nemo_aligner.common.log import note
 from nemo_aligner.common.precision import PRECISION, ROUNDING, is_bf16
+from nemo_aligner.common.secrets import hidden
 from nemo_aligner.common.settings import leaves, sections
 from nemo_aligner.data.settings import DataSettings
 from nemo_aligner.errors import ConfigError
@@ -23,7 +24,6 @@ from nemo_aligner.models.settings import (
 )
 from nemo_aligner.optim.settings import kind_of
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
-from nemo_aligner.rewards.private_options import hidden
 
 # Keys of `trainer`, and keys and sections of `model`.
 TRACKED_TRAINER_KEYS = ("precision", "rs.gradient_clip_val")

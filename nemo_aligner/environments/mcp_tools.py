@@ -3,14 +3,18 @@
 import contextlib
 import functools
 import os
+import re
 import shlex
+from itertools import takewhile
 from typing import Any
 
+from nemo_aligner.common.secrets import shown_tool
 from nemo_aligner.environments.user_tools import Tool
 from nemo_aligner.rewards.find_function import Source
 
 PREFIX = "mcp:"
 _URL = ("http://", "https://")
+_ASSIGNMENT = re.compile(r"\w+=")
 
 
 def is_mcp(target: object) -> bool:
@@ -29,6 +33,8 @@ class McpUnavailable(Exception):
 class McpServer:
     """One session with a server, opened on first use. A server given as a command is started for each session.
 
+    As in a shell, the command may begin with `NAME=VALUE` or `NAME=$NAME`, which gives the server that variable.
+
     Raises:
         ConfigError: if the SDK is not installed, or the command is malformed.
     """
@@ -42,10 +48,14 @@ class McpServer:
         self._server: Any = target
         if not target.startswith(_URL):
             try:
-                command, *arguments = shlex.split(target)
+                words = shlex.split(target)
+                assignments = list(takewhile(_ASSIGNMENT.match, words))
+                command, *arguments = words[len(assignments) :]
             except ValueError:
                 raise source.error("is not a command", 'write "mcp:python server.py" or "mcp:URL"') from None
-            self._server = mcp.StdioServerParameters(command=command, args=arguments, env=dict(os.environ))
+            # The SDK adds HOME, PATH and a few others. Any other variable could hold another service's key.
+            variables = dict(os.path.expandvars(assignment).split("=", 1) for assignment in assignments)
+            self._server = mcp.StdioServerParameters(command=command, args=arguments, env=variables)
         self._stack = contextlib.ExitStack()
         self._session: tuple[Any, Any] | None = None
 
@@ -113,7 +123,11 @@ class McpServer:
 
 
 def _innermost(error: Any) -> str:
-    """Describe the first innermost exception of `error`, since the SDK wraps errors in exception groups."""
+    """Describe the first innermost exception of `error`, since the SDK wraps errors in exception groups.
+
+    A URL in its text is hidden, as it may be the server's.
+    """
     while getattr(error, "exceptions", None):
         error = error.exceptions[0]
-    return str(error) if isinstance(error, McpUnavailable) else f"{type(error).__name__}: {error}"
+    text = str(error) if isinstance(error, McpUnavailable) else f"{type(error).__name__}: {error}"
+    return re.sub(r"https?://[^\s'\"]+", lambda url: shown_tool(url[0]), text)

@@ -16,6 +16,7 @@ from nemo_aligner.common import migration
 from nemo_aligner.common.device import default_precision
 from nemo_aligner.common.log import log, note
 from nemo_aligner.common.precision import chosen_rounding
+from nemo_aligner.common.secrets import hidden
 from nemo_aligner.common.settings import check_needs
 from nemo_aligner.common.terminal import counting, show, waiting
 from nemo_aligner.convert import hub
@@ -301,7 +302,7 @@ class Job(contextlib.ExitStack):
 
     def _sampled_with(self, model: str, work: WorkFolder) -> dict[str, object]:
         settings, tools, form = self.settings, self.tools, self.settings.form.identity()
-        return {
+        sampled_with = {
             PROMPT_FILE: work.fingerprints(self.prompts.files),
             "model": self._endpoints[model].name if is_endpoint(model) else _version_of(model),
             **({} if is_endpoint(model) else _versions_of_parts(model, settings.options_of(model))),
@@ -310,6 +311,7 @@ class Job(contextlib.ExitStack):
             **{_FLAGS.get(name, f"--{name}"): value for name, value in asdict(self._sampling(model, work)).items()},
             "environment": tools and [tools.description, tools.max_turns],
         }
+        return hidden(sampled_with)
 
     def _sampling(self, model: str, work: WorkFolder | None = None) -> Sampling:
         """Return a model's sampling settings. A default length is that of its saved responses, or fits its context."""

@@ -17,6 +17,7 @@ from typing import Any
 
 from nemo_aligner.common import migration
 from nemo_aligner.common.device import default_precision
+from nemo_aligner.common.secrets import hidden
 from nemo_aligner.common.stored_files import SETTINGS_FORMAT, write_record
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.rollout import NO_TOKENS, Prompt, Rollout
@@ -72,7 +73,7 @@ class WorkFolder:
 
     def sampled_with(self) -> dict[str, Any]:
         """Return the settings with which the folder's responses were sampled, and the chunk size, from job.json."""
-        return migration.read_job(self.path / JOB, default_precision())
+        return hidden(migration.read_job(self.path / JOB, default_precision()))  # up to 0.15.0, it had secrets
 
     def open(self, settings: Mapping[str, object], chunk_size: int) -> int:
         """Start a job in the work folder, or continue the saved one, and return its number of prompts per chunk.

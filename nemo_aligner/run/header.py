@@ -13,6 +13,7 @@ from nemo_aligner.common.flag_names import assigned
 from nemo_aligner.common.log import log, note
 from nemo_aligner.common.overrides import is_overridden
 from nemo_aligner.common.precision import ROUNDING
+from nemo_aligner.common.secrets import shown_tool
 from nemo_aligner.common.terminal import INDENT
 from nemo_aligner.common.words import counted, step_name
 from nemo_aligner.configuration.config import RunConfig
@@ -158,7 +159,7 @@ def method_lines(settings: RunSettings, selector: str | None = None, rate_reason
         steps, each = counted(rs.sft_steps, "step"), count_updates(*sizes, rs.sft_batch_size)
         steps += f" ({rs.sft_steps * each:,} optimizer updates)" if each > 1 else ""
         yield f"warm-up    {steps} of SFT on the reference answers, before step 1; --sft-epochs changes that"
-    if tools := [*filter(None, [rs.environment.target]), *(rs.environment.tools or ())]:
+    if tools := [*filter(None, [rs.environment.target]), *map(shown_tool, rs.environment.tools or ())]:
         yield f"tools      {', '.join(tools)}; up to {counted(rs.environment.max_turns, 'turn')}"
     number = counted(rs.max_rollouts_per_prompt or rs.num_rollouts_per_prompt, "response")
     responses = f"x {'up to ' if rs.max_rollouts_per_prompt else ''}{number} of up to "

@@ -22,6 +22,7 @@ from nemo_aligner.checkpoint.in_flight import COUNTERS
 from nemo_aligner.checkpoint.resuming import read_run_state, restoring
 from nemo_aligner.checkpoint.saving import RunCheckpoints, custom_save_ckpt_func
 from nemo_aligner.common.log import log
+from nemo_aligner.common.secrets import hidden_in
 from nemo_aligner.common.settings import plain
 from nemo_aligner.compat.megatron import adam_step
 from nemo_aligner.configuration.config import resolve_in_place
@@ -33,7 +34,6 @@ from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
 from nemo_aligner.models.nlp.gpt.optimizer_setup import drop_distributed_optimizer_keys, set_training_data
 from nemo_aligner.models.settings import PeftSettings
 from nemo_aligner.optim.learning_rate import fit_schedule_to_run, go_on_from_beginning, log_learning_rates
-from nemo_aligner.rewards.private_options import hidden_in
 
 # Keys of a parameter group that do not come from the config.
 OPTIMIZER_STATE = ("params", "step")
@@ -298,7 +298,7 @@ class CustomLoggerWrapper:
         self.apply_fn("save")  # so that a killed run does not lose its metrics
 
     def log_hyperparams(self, params: Any) -> None:
-        """Log a run's settings, without the options of its rewards."""
+        """Log a run's settings, without their secrets."""
         self.apply_fn("log_hyperparams", hidden_in(plain(params) if OmegaConf.is_config(params) else params))
 
     log_table = functools.partialmethod(apply_fn, "log_table")

@@ -19,7 +19,7 @@ from nemo_aligner.data.nlp.chat_shapes import ChatShapes
 from nemo_aligner.data.nlp.columns import columns_flag
 from nemo_aligner.data.nlp.prompt_forms import opening_token
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
-from nemo_aligner.data.nlp.prompt_tokens import with_text
+from nemo_aligner.data.nlp.prompt_tokens import check_own_template, with_text
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import RolloutFile
 from nemo_aligner.data.rollout import NO_TOKENS, Prompt
@@ -152,4 +152,5 @@ def _tokenizer_of(model: str | Path, form: RecordForm) -> Any:
 
 def _prompt(place: str, record: dict, tokenizer: Any, form: RecordForm) -> Prompt:
     with naming(place):
+        check_own_template(record, tokenizer, form)
         return Prompt(NO_TOKENS, record=with_text(record, tokenizer))

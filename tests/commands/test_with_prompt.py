@@ -160,7 +160,7 @@ def test_a_prompt_that_cannot_be_added_is_refused_before_training(dry_run, rows,
 @pytest.mark.parametrize(
     ("command", "problem"),
     [
-        ("train model --prompts prompts.jsonl --reward mine.py:length", "give a folder as --output"),
+        ("train model --prompts prompts.jsonl --reward mine.py:length", "give --output"),
         ("convert model out.nemo", "--with-prompt has no effect on a conversion to out.nemo"),
         ("convert model out", "has no record of its training prompt"),
     ],

@@ -31,10 +31,12 @@ def error(status, message):
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
+        self.server.traffic.append(f"{self.path} {self.headers}")
         self._send(200, {"data": [{"id": name} for name in self.server.models]})
 
     def do_POST(self):
         server, request = self.server, json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        server.traffic.append(f"{self.path} {self.headers} {request}")
         if is_control(request):
             return self._send(*server.greet(request))
         with server.lock:
@@ -65,6 +67,7 @@ def server():
     with ThreadingHTTPServer(("127.0.0.1", 0), _Handler) as mock:
         mock.requests, mock.lock, mock.in_flight, mock.most_in_flight = [], threading.Lock(), 0, 0
         mock.answer, mock.greet, mock.models = seeded, lambda request: reply("OK"), ["teacher"]
+        mock.traffic = []  # every request as text, with its headers
         mock.url = f"http://127.0.0.1:{mock.server_port}/v1"
         threading.Thread(target=mock.serve_forever, args=(0.02,), daemon=True).start()
         yield mock

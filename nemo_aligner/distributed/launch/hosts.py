@@ -4,6 +4,7 @@ Every process compares itself with the first one, which then reads each result o
 """
 
 import contextlib
+import hashlib
 import json
 import os
 import shutil
@@ -65,7 +66,7 @@ def compare_hosts(
             the job must stop.
     """
     store, own = meeting.store, {"the version of megatron-rs": __version__, **facts}
-    own = {name: json.dumps(value, sort_keys=True, default=str) for name, value in own.items()}
+    own = {name: _digest(value) for name, value in own.items()}
     if meeting.rank == 0:
         store.set("first", json.dumps([str(folder), own]))
     with waiting("waiting for the other hosts"):
@@ -86,6 +87,11 @@ def compare_hosts(
     if meeting.rank == 0:
         report.warn()
     return report
+
+
+def _digest(fact: object) -> str:
+    """Return what the hosts compare in place of a fact, which may be a secret."""
+    return hashlib.sha256(json.dumps(fact, sort_keys=True, default=str).encode()).hexdigest()
 
 
 def _ranks_without(folder: Path, meeting: Meeting) -> list[int]:

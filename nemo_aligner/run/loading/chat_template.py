@@ -1,19 +1,16 @@
 """Implements `--chat-template`: reads a template from a file or a model, and writes it into a model's archive."""
 
-import io
 import json
-import tarfile
 import tempfile
-from collections.abc import Mapping
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any
 
 from omegaconf import OmegaConf
 
 from nemo_aligner.checkpoint.archive import CONFIG_FILE, ORIGINAL_FILES, opened
+from nemo_aligner.checkpoint.archive_copy import copy_archive
 from nemo_aligner.checkpoint.hf_weights.model_paths import has_tokenizer, is_archive, is_checkpoint, is_run
 from nemo_aligner.common.log import log, note_once
-from nemo_aligner.common.stored_files import replacing
 from nemo_aligner.convert.export.nemo_to_hf import stored_tokenizer
 from nemo_aligner.convert.export.tokenizer import template_setting
 from nemo_aligner.convert.hf_source import folder_tokenizer, open_source
@@ -146,12 +143,7 @@ def write_with_template(source: Path, target: Path, given: str) -> None:
         ConfigError: if the template cannot be read or rendered, or if the archive has no Hugging Face tokenizer.
     """
     replaced = _changed_members(source, starting_tokenizer(source, ModelOptions(chat_template=given)))
-    with replacing(target) as partial, tarfile.open(partial, "w") as copy:
-        for name, content in replaced.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(content)
-            copy.addfile(member, io.BytesIO(content))
-        _copy_others(source, copy, replaced)
+    copy_archive(source, target, replaced)
 
 
 def _members(cfg: Any) -> dict[str, str]:
@@ -179,14 +171,3 @@ def _changed_members(source: Path, tokenizer: Any) -> dict[str, bytes]:
     stored["hf_generation_config"] = with_end_of_turn(stored.get("hf_generation_config") or ids, tokenizer)
     stored["hf_original"] = {**(stored.get("hf_original") or {}), "has_other_template": True}
     return {CONFIG_FILE: OmegaConf.to_yaml(stored).encode(), **changed}
-
-
-def _copy_others(source: Path, copy: tarfile.TarFile, replaced: Mapping[str, bytes]) -> None:
-    if source.is_dir():
-        for path in (each for each in sorted(source.iterdir()) if each.name not in replaced):
-            copy.add(path, path.name)
-        return
-    with tarfile.open(source) as archive:
-        for member in archive:
-            if str(PurePosixPath(member.name)) not in replaced:
-                copy.addfile(member, archive.extractfile(member))

@@ -135,7 +135,7 @@ class Outputs:
                 for each in created:
                     each.rmdir()
 
-    def publish(self, staged: Path, path: Path, source: str | None = None, files: Checksums | None = None) -> Path:
+    def publish(self, staged: Path, path: Path, source: str | None = None) -> Path:
         """Move a staged file or folder to `path`, record its checksums, and return the path where it now is.
 
         An unchanged earlier output of the run is replaced. If anything else is at `path`, the output goes to NAME-2,
@@ -144,7 +144,6 @@ class Outputs:
         Args:
             staged: from `staging`. If nothing was written there, an earlier version of the output is removed.
             source: identifies what the output was made from, such as a model's checksum.
-            files: the checksums of `staged`, if they are known.
         """
         if not staged.exists():
             self.withdraw(path)
@@ -153,8 +152,8 @@ class Outputs:
             if (staged / usual).is_file() and (_exists(path / usual) or _exists(path / spare)):
                 self._spare_users_file(staged, path, usual, spare)
         names = _names_in(staged)
-        if self._record is None:  # no later command will ask whether these files are unchanged
-            files = dict.fromkeys(names, "")
+        # Without a record, no later command will ask whether these files are unchanged.
+        files = dict.fromkeys(names, "") if self._record is None else None
         with hashing([] if files else [staged / name for name in names]) as result:
             for name in names:
                 with open(staged / name, "rb") as file:

@@ -13,7 +13,6 @@ import errno
 import hashlib
 import os
 import re
-import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
@@ -25,6 +24,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from nemo_aligner.common import migration
 from nemo_aligner.common.disk import DISK_IS_FULL
+from nemo_aligner.common.secrets import has_secrets
 from nemo_aligner.common.settings import value_at
 from nemo_aligner.common.stored_files import (
     INPUTS_FORMAT,
@@ -37,7 +37,6 @@ from nemo_aligner.configuration.interpolations import protect_escapes
 from nemo_aligner.convert.export.options import DEFAULT_EXPORT, ExportOptions
 from nemo_aligner.distributed.launch.launcher import is_first_process
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.rewards.private_options import has_options
 from nemo_aligner.run.storage.checksums import Version, checksums, hashing, version_of
 from nemo_aligner.run.storage.claim import Claim
 from nemo_aligner.run.storage.run_lock import LOCK
@@ -181,7 +180,7 @@ class RunFolder(Claim):
         number, pending = read_numbered_record(self._state / _PENDING, INPUTS_FORMAT)
         if not pending or (step is not None and step <= pending["after_step"]):
             return
-        text, is_private = self._with_header(pending["settings"]), has_options(yaml.safe_load(pending["settings"]))
+        text, is_private = self._with_header(pending["settings"]), has_secrets(yaml.safe_load(pending["settings"]))
         if self._owns_copy():
             write_atomically(self._copy, text, is_private)
         write_atomically(self._state / _SETTINGS, text, is_private)
@@ -198,27 +197,26 @@ class RunFolder(Claim):
             return True
         return self.archive.exists() and self.outputs.holds(self.output, checksums([self.archive])[0] + self._form)
 
-    def export(self, write_folder: Callable[[Path], None]) -> Path | None:
+    def export(self, write: Callable[[Path], None]) -> Path | None:
         """Write the run's final model to its `--output`, as a copy of the `.nemo` archive or as a Hugging Face folder.
 
         Return the path that was written, which is next to `--output` if that is taken. Return None if the run has no
         `--output`, or if it already holds this model.
 
         Args:
-            write_folder: writes the model as a Hugging Face folder at a path that does not exist.
+            write: writes the model in that format at a path that does not exist.
         """
         # An archive that this command has written is hashed while it is exported, as it will hardly have an export yet.
         if self.output is None or self._output_is_archive:
             return None
         if self._archive_version() == self._archive_before and self.is_exported():
             return None
-        is_copy = self.output.suffix == ".nemo"
         with self.outputs.staging(self.output) as staged, hashing([self.archive]) as result:
-            shutil.copyfile(self.archive, staged) if is_copy else write_folder(staged)
+            write(staged)
             (source,) = result()
             if self.outputs.holds(self.output, source + self._form):
                 return None
-            return self.outputs.publish(staged, self.output, source + self._form, {".": source} if is_copy else None)
+            return self.outputs.publish(staged, self.output, source + self._form)
 
     def outdated_exports(self) -> list[Path]:
         """Return the paths of earlier exports that are outdated because this command replaced the run's final model.

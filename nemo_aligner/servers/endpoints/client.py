@@ -13,8 +13,9 @@ from urllib.parse import urlsplit
 
 import openai
 
+from nemo_aligner.common.secrets import without_credentials
 from nemo_aligner.errors import one_line
-from nemo_aligner.servers.endpoints.api_key import key_variable_for
+from nemo_aligner.servers.endpoints.api_key import OPENAI_KEY, is_openais_server, key_variable_for
 
 ChatPrompt = Sequence[Mapping] | str  # messages, or a text to continue
 
@@ -22,6 +23,10 @@ CHECK_TIMEOUT_S = 10.0
 _ABORTED = ("abort", "error", "insufficient_system_resource")  # values of finish_reason after a server-side failure
 _FILTERED = ("content_filter", "safety", "refusal")  # begin a finish_reason
 LONGEST_REPLY = 64 * 2**20  # bytes
+_PLAIN_HEADERS = {
+    "accept", "accept-encoding", "authorization", "connection", "content-length", "content-type", "host", "user-agent",
+    "x-stainless-raw-response",  # the SDK reads it back, to know what to return
+}  # fmt: skip
 _TITLE = re.compile(r"<title[^>]*>(.*?)</title>", re.IGNORECASE | re.DOTALL)
 
 
@@ -60,18 +65,23 @@ class ChatClient:
         key_variable: the environment variable with the key; for None, see `key_variable_for`.
         timeout_s: the timeout of a whole request, in seconds.
         key_setting: what the user calls `key_variable`, for messages.
+
+    Attributes:
+        url: the server's URL as messages may show it.
     """
 
     def __init__(
         self, url: str, model: str, key_variable: str | None, timeout_s: float, key_setting: str = "key_variable"
     ):
-        self.url, self.model = url, model
+        self._address = url
+        self.url = without_credentials(url)
+        self.model = model
         self._key_variable = key_variable_for(url, key_variable)
         self._timeout_s, self._key_setting = timeout_s, key_setting
 
     def with_timeout(self, timeout_s: float) -> "ChatClient":
         """Return a copy of this client with another timeout and its own connections, usable in another event loop."""
-        return ChatClient(self.url, self.model, self._key_variable, timeout_s, self._key_setting)
+        return ChatClient(self._address, self.model, self._key_variable, timeout_s, self._key_setting)
 
     async def complete(self, prompt: ChatPrompt, options: Mapping[str, Any]) -> Any:
         """Request a completion of `prompt`, and return the server's reply, which has at least one choice.
@@ -119,7 +129,8 @@ class ChatClient:
             ValueError: if the request fails. The message is one line that begins with the setting to correct.
         """
         try:
-            with openai.OpenAI(**self._connection, timeout=CHECK_TIMEOUT_S) as client:
+            http_client = openai.DefaultHttpxClient(event_hooks={"request": [self._limit_headers]})
+            with openai.OpenAI(**self._connection, timeout=CHECK_TIMEOUT_S, http_client=http_client) as client:
                 return [model["id"] for model in json.loads(client.models.with_raw_response.list().text)["data"]]
         except openai.APIConnectionError as error:
             raise ValueError(self._unreachable(error)) from None
@@ -192,24 +203,44 @@ class ChatClient:
         proxy = proxies.get(address.scheme, proxies.get("all"))
         if proxy is None or urllib.request.proxy_bypass(address.hostname or ""):
             return ""
-        return f", or the proxy {proxy} is in the way: add {address.hostname} to NO_PROXY"
+        return f", or the proxy {_without_user(proxy)} is in the way: add {address.hostname} to NO_PROXY"
 
     @property
     def _key(self) -> str:
         return os.environ.get(self._key_variable, "").strip()
 
     def _redacted(self, text: str) -> str:
-        return text.replace(self._key, "***") if self._key else text
+        return without_credentials(text.replace(self._key, "***") if self._key else text)
 
     @functools.cached_property
     def _client(self) -> openai.AsyncOpenAI:
         timeout = openai.Timeout(None, connect=CHECK_TIMEOUT_S / 2)
-        http_client = openai.DefaultAsyncHttpxClient(event_hooks={"response": [_limit_length]})
+
+        async def limit_headers(request: Any) -> None:
+            self._limit_headers(request)
+
+        hooks: dict[str, list] = {"request": [limit_headers], "response": [_limit_length]}
+        http_client = openai.DefaultAsyncHttpxClient(event_hooks=hooks)
         return openai.AsyncOpenAI(**self._connection, timeout=timeout, http_client=http_client)
 
     @property
     def _connection(self) -> dict:
-        return {"base_url": self.url, "api_key": self._key or "none", "max_retries": 0}
+        key = self._key or "none"
+        connection: dict[str, Any] = {"base_url": self._address, "api_key": key, "max_retries": 0}
+        if self._key_variable != OPENAI_KEY or not is_openais_server(self._address):
+            connection["default_headers"] = {"Authorization": f"Bearer {key}"}  # outranks OPENAI_CUSTOM_HEADERS
+        return connection
+
+    def _limit_headers(self, request: Any) -> None:
+        """Remove the headers that the SDK takes from the environment, unless they are meant for this server."""
+        if not is_openais_server(self._address):
+            for name in request.headers.keys() - _PLAIN_HEADERS:
+                del request.headers[name]
+
+
+def _without_user(proxy: str) -> str:
+    """Return a proxy's address, which may lack a scheme, without a user and a password."""
+    return re.sub(r"[^/]*@", "", proxy)
 
 
 def _refusal_in(choice: Mapping[str, Any]) -> str | None:

@@ -38,9 +38,12 @@ def sha256(text):
 def train(weights, output, meanwhile=lambda: None):
     """What `megatron-rs train` does with its folder, in a new process."""
 
-    def write_folder(folder):
-        folder.mkdir()
-        (folder / "model.safetensors").write_text(f"exported {weights}")
+    def write(path):
+        if output.endswith(".nemo"):
+            path.write_text(weights)
+            return
+        path.mkdir()
+        (path / "model.safetensors").write_text(f"exported {weights}")
 
     checksums._known.clear()
     with RunFolder(RUN, Path(output)) as folder:
@@ -52,18 +55,12 @@ def train(weights, output, meanwhile=lambda: None):
         else:
             folder.is_exported()
         meanwhile()
-        return folder.export(write_folder)
+        return folder.export(write)
 
 
-@pytest.mark.parametrize(
-    ("output", "file", "of_new_export"), [("out", "model.safetensors", 1), ("out.nemo", "out.nemo", 0)]
-)
-def test_each_version_of_the_model_is_read_once(reads, output, file, of_new_export):
-    for weights, place, of_exports in (
-        ("one", output, of_new_export),
-        ("one", None, 1),
-        ("two", output, 1 + of_new_export),
-    ):
+@pytest.mark.parametrize(("output", "file"), [("out", "model.safetensors"), ("out.nemo", "out.nemo")])
+def test_each_version_of_the_model_is_read_once(reads, output, file):
+    for weights, place, of_exports in (("one", output, 1), ("one", None, 1), ("two", output, 2)):
         reads.clear()
         assert train(weights, output) == (place and Path(place))
         assert reads == Counter({"run.nemo": 1, file: of_exports})

@@ -27,7 +27,7 @@ def export(weights, output="out.nemo"):
     with RunFolder(RUN, Path(output)) as folder:
         folder.accept()
         folder.archive.write_text(weights)
-        return folder.export(None)
+        return folder.export(lambda path: shutil.copyfile(folder.archive, path))
 
 
 def test_an_output_is_known_by_its_content_in_a_copied_project(monkeypatch):
@@ -47,7 +47,7 @@ def test_training_on_without_the_earlier_output_names_it_as_outdated(name):
             folder.accept()
             if weights:
                 folder.archive.write_text(weights)
-            folder.export(None)
+            folder.export(lambda path: shutil.copyfile(folder.archive, path))
             return folder.outdated_exports()
 
     assert outdated("one", Path(name)) == outdated(None, None) == []

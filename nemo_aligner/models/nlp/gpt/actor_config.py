@@ -10,6 +10,7 @@ from nemo.collections.nlp.models.language_modeling.megatron_base_model import Me
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from nemo_aligner.common.log import log
+from nemo_aligner.common.secrets import hidden_in
 from nemo_aligner.common.settings import check_multiple, misspelt, value_at
 from nemo_aligner.compat.nemo import virtual_stages
 from nemo_aligner.data.nlp.prompt_tokens import beginning_in_words
@@ -21,7 +22,6 @@ from nemo_aligner.models.nlp.gpt.inference_mode import fill_missing_keys, switch
 from nemo_aligner.models.nlp.gpt.lora_settings import SECTION
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 from nemo_aligner.models.settings import LoraSettings
-from nemo_aligner.rewards.private_options import hidden_in
 
 # What an actor reads only when it is built.
 READ_AT_BUILD = ("rs.generation", "rs.training", "rs.offload_adam_states")
@@ -49,7 +49,7 @@ def prepared(cfg: DictConfig, world_size: int) -> DictConfig:
     switch_off_O2_in_float32(cfg)
     virtual_stages.choose_messages(cfg)
     own = copy.deepcopy(cfg)
-    for name in own.rs.keys() & {"reward", "rewards"}:
+    for name in own.rs.keys() & {"reward", "rewards", "environment"}:
         own.rs[name] = hidden_in(value_at(cfg.rs, name), f"model.rs.{name}")
     return own
 
