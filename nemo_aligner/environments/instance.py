@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from nemo_aligner.common.annotations import signature_of
 from nemo_aligner.common.log import log
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.distributed.workers.failure import describe, location
@@ -17,14 +18,15 @@ from nemo_aligner.errors import one_line
 from nemo_aligner.rewards.find_function import Source
 from nemo_aligner.rewards.functions.call import wait_for
 
-_HOOKS = ("is_done", "reply_to", "close")
+# Each with the arguments that the trainer passes. A method of that name which needs others is an ordinary one.
+_HOOKS = {"is_done": (), "reply_to": ("text",), "close": ()}
 
 
 class Instance:
     """The user's environment object, created by `factory()`. Any of its methods may be asynchronous.
 
     Attributes:
-        tools: the environment's public methods that have a docstring.
+        tools: the environment's public methods that have a docstring, apart from its hooks.
         replies: whether the environment has `reply_to(text)`, which answers assistant messages that call no tool.
         can_end: whether the environment can end an episode.
         has_reward: whether the environment has `get_reward()`.
@@ -35,7 +37,9 @@ class Instance:
 
     def __init__(self, source: Source, factory: Callable[[], Any]):
         self._source, self.environment = source, settled(factory())
-        self._methods = public_methods(type(self.environment))
+        hooks = {name for name, arguments in _HOOKS.items() if self._accepts(name, *arguments)}
+        methods = public_methods(type(self.environment))
+        self._methods = {name: is_documented for name, is_documented in methods.items() if name not in hooks}
         try:
             if not callable(getattr(self.environment, "reset", None)):
                 raise source.error("has no method `reset`, which begins an episode", "add one")
@@ -47,8 +51,8 @@ class Instance:
         except BaseException:
             self.close()
             raise
-        self.replies = self._is_hook("reply_to", "text")
-        self._has_is_done = self._is_hook("is_done")
+        self.replies = "reply_to" in hooks
+        self._has_is_done = "is_done" in hooks
         self.can_end = self.replies or self._has_is_done
         self.has_reward = self._accepts("get_reward")
 
@@ -57,30 +61,17 @@ class Instance:
         if not callable(getattr(type(self.environment), name, None)):
             return False
         try:
-            inspect.signature(getattr(self.environment, name)).bind(*arguments)
+            signature_of(getattr(self.environment, name)).bind(*arguments)
         except (TypeError, ValueError):
             return False
         return True
 
-    def _is_hook(self, name: str, *arguments: object) -> bool:
-        return not self._methods.get(name) and self._accepts(name, *arguments)
-
     def warnings(self) -> list[str]:
-        """Return warnings about environment methods that seem to lack a docstring, or to have one by mistake.
-
-        A docstring is what makes a method a tool.
-        """
+        """Return a warning if the environment has no tools, but methods that a docstring would make tools."""
+        if not self._methods or self.tools or self.replies:
+            return []
         kind = type(self.environment).__name__
-        found = [
-            f"{kind}.{name} has a docstring, so it is a tool and only the model calls it; remove the docstring if the "
-            "trainer should call it"
-            for name, arguments in (("is_done", ()), ("reply_to", ("text",)))
-            if self._methods.get(name) and self._accepts(name, *arguments)
-        ]
-        undocumented = [name for name in self._methods if name not in _HOOKS]
-        if undocumented and not (self.tools or self.replies):
-            found.append(f"{kind} has no tools; to make {', '.join(undocumented)} callable, add docstrings")
-        return found
+        return [f"{kind} has no tools; to make {', '.join(self._methods)} callable, add docstrings"]
 
     def reset(self, record: Mapping) -> str | None:
         """Call the environment's `reset` with the record's columns that it takes, and return its result as text.
@@ -90,7 +81,7 @@ class Instance:
         columns = user_columns(record)
         if "messages" in record:
             columns["prompt"] = record.get("prompt", record["messages"])
-        parameters = inspect.signature(self.environment.reset).parameters
+        parameters = signature_of(self.environment.reset).parameters
         takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         accepted = {key: value for key, value in columns.items() if takes_all or key in parameters}
         return as_text(settled(self.environment.reset(**accepted)))

@@ -5,7 +5,6 @@ import contextlib
 import functools
 import inspect
 import io
-import multiprocessing
 import os
 import pickle
 import random
@@ -13,13 +12,17 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, get_type_hints
+from typing import Any, ForwardRef, TypeAliasType, get_args
 
 import cloudpickle
 
 from nemo_aligner.common import migration
+from nemo_aligner.common.annotations import annotations_of, hint_of
+from nemo_aligner.common.user_processes import share_with_children
 from nemo_aligner.rewards.find_function import PYTHON_MARK
-from nemo_aligner.rewards.reach import CACHED_FUNCTION
+from nemo_aligner.rewards.reach import CACHED_FUNCTION, is_lazy_import
+
+_NAMESPACES: dict[Any, dict[str, Any]] = {}  # of the type aliases that are being unpickled
 
 
 def pickled_together(given: Sequence[object], codes: list[CodeType] | None = None) -> list[bytes]:
@@ -52,6 +55,26 @@ def cached_function(function: FunctionType, parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(function)
 
 
+def same(value: Any) -> Any:
+    """Return `value`, which was pickled in place of a lazy import. Stored pickles name this function."""
+    return value
+
+
+def type_alias(name: str) -> Any:
+    """Return a `type` alias whose value `set_alias_value` gives later, as it may refer to the alias itself.
+
+    Stored pickles name both functions, so they cannot move.
+    """
+    namespace: dict[str, Any] = {"__name__": "__main__"}
+    exec(f"type {name} = value", namespace)  # only this statement makes an alias that is evaluated lazily
+    _NAMESPACES[namespace[name]] = namespace
+    return namespace[name]
+
+
+def set_alias_value(alias: Any, state: tuple) -> None:
+    (_NAMESPACES.pop(alias)["value"],) = state
+
+
 class _Member:
     def __init__(self, *arguments: object):
         self._arguments = arguments
@@ -74,6 +97,8 @@ class _Pickler(cloudpickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
+        if (reduced := _reduced_syntax(value)) is not None:
+            return reduced
         if kind is CodeType:
             self.codes.append(value)
         elif (kind in (FunctionType, CACHED_FUNCTION) or issubclass(kind, type)) and value.__module__ == "__main__":
@@ -86,16 +111,48 @@ class _Pickler(cloudpickle.Pickler):
         for module, name in ((random, "_inst"), (os, "environ"), (sys.modules.get("numpy.random.mtrand"), "_rand")):
             if module is not None and value is getattr(module, name):
                 return getattr, (module, name)
-        return super().reducer_override(value)
+        return super().reducer_override(_with_readable_annotations(value) if kind is FunctionType else value)
 
     def _define(self, value: Any) -> None:
         names = [name] if self.main.get(name := getattr(value, "__name__", "")) is value else []
         if inspect.isclass(value):
-            with contextlib.suppress(NameError):  # from Python 3.14 on, this evaluates the annotations
-                words = re.findall(r"\w+", repr([*inspect.get_annotations(value).values()]))
-                names += [word for word in words if _is_type_or_module(self.main.get(word))]
+            words = re.findall(r"\w+", repr([*annotations_of(value).values()]))
+            names += [word for word in words if _is_type_or_module(self.main.get(word))]
         self.pending += [name for name in dict.fromkeys(names) if name not in self._names]
         self._names.update(names)
+
+
+def _reduced_syntax(value: Any) -> tuple | None:
+    """Return how to pickle an object of Python's newer syntax that cloudpickle gets wrong; None for any other."""
+    kind = type(value)
+    if kind is ForwardRef:  # it holds all variables of its module
+        return functools.partial(ForwardRef, module=value.__forward_module__), (value.__forward_arg__,)
+    if is_lazy_import(value):
+        return same, (value.resolve(),)
+    if kind is TypeAliasType and value.__module__ == "__main__":  # it would be pickled by its name
+        if value.__type_params__:
+            return functools.partial(TypeAliasType, type_params=value.__type_params__), (
+                value.__name__,
+                value.__value__,
+            )
+        return type_alias, (value.__name__,), (value.__value__,), None, None, set_alias_value
+    if kind is getattr(builtins, "sentinel", None) and value.__module__ == "__main__":  # and so would this
+        return kind, (value.__name__,)
+    return None
+
+
+def _with_readable_annotations(function: FunctionType) -> FunctionType:
+    """Return the function, or a copy of it if reading its annotations, as cloudpickle does, would raise an error."""
+    with contextlib.suppress(NameError, AttributeError):
+        _ = function.__annotations__
+        return function
+    if _is_importable(function):
+        return function
+    copy = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, function.__closure__)
+    for name in ("__module__", "__name__", "__qualname__", "__doc__", "__kwdefaults__", "__dict__"):
+        setattr(copy, name, getattr(function, name))
+    copy.__annotations__ = annotations_of(function)
+    return copy
 
 
 class _Builtins(dict):
@@ -116,8 +173,7 @@ def _loaded(content: bytes, imports: tuple[tuple[str, bytes], ...]) -> list:
     while file.tell() < len(content):
         definitions |= unpickler.load()
     vars(sys.modules["__main__"]).update(definitions)
-    if multiprocessing.get_start_method(allow_none=True) is None and sys.version_info >= (3, 14):
-        multiprocessing.set_start_method("fork")  # a new interpreter would lack these definitions
+    share_with_children(None)
     if imports:
         members = [member for each in definitions.values() if inspect.isclass(each) for member in vars(each).values()]
         for function in [*given, *definitions.values(), *members]:
@@ -130,10 +186,14 @@ def _imports_of(main: Mapping[str, Any]) -> dict[str, bytes]:
     """Return the pickles of the main program's modules, imported functions and classes, and numbers, by name."""
     imports = {}
     for name, value in main.items():
-        if not name.startswith("_") and (isinstance(value, ModuleType | int | float) or _is_importable(value)):
+        if not name.startswith("_") and (is_lazy_import(value) or _is_import_or_number(value)):
             with contextlib.suppress(Exception):  # the code may never use it
-                imports[name] = cloudpickle.dumps(value)
+                imports[name] = cloudpickle.dumps(value.resolve() if is_lazy_import(value) else value)
     return imports
+
+
+def _is_import_or_number(value: Any) -> bool:
+    return isinstance(value, ModuleType | int | float) or _is_importable(value)
 
 
 def _is_importable(value: Any) -> bool:
@@ -164,5 +224,10 @@ def _resolve_annotations(given: object) -> None:
     """
     for each in vars(given).values() if inspect.isclass(given) else [getattr(given, "__func__", given)]:
         if inspect.isfunction(each):
-            with contextlib.suppress(Exception):  # the worker reports it, with the tool's name
-                each.__annotations__ = get_type_hints(each, include_extras=True)
+            for name in [name for name, hint in annotations_of(each).items() if _has_text(hint)]:
+                with contextlib.suppress(Exception):  # the worker reports it, with the tool's name
+                    each.__annotations__ = {**annotations_of(each), name: hint_of(each, name)}
+
+
+def _has_text(hint: object) -> bool:
+    return isinstance(hint, str | ForwardRef) or any(map(_has_text, get_args(hint)))

@@ -8,11 +8,12 @@ import inspect
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, get_type_hints
+from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.errors import PydanticSchemaGenerationError, PydanticUserError
 
+from nemo_aligner.common.annotations import hint_of, signature_of
 from nemo_aligner.rewards.find_function import Source
 
 NOT_TOOLS = ("reset", "get_reward")
@@ -54,7 +55,7 @@ def function_tool(source: Source, function: Any, name: str | None = None) -> Too
         raise source.error(f"{name} has no docstring", "add one that tells the model what it does")
     about, descriptions = _read_docstring(docstring)
     properties, required, adapters, definitions = {}, [], {}, dict[str, dict]()
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in signature_of(function).parameters.values():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             continue
         schema, adapters[parameter.name] = _parameter_type(source, function, parameter, definitions)
@@ -111,7 +112,7 @@ def _parameter_type(
         definitions: the nested types of earlier parameters. This parameter's nested types are renamed on a conflict.
     """
     try:
-        hint = get_type_hints(function, include_extras=True).get(parameter.name, Any)
+        hint = hint_of(function, parameter.name)
         schema = _adapter(hint).json_schema()
     except (NameError, PydanticSchemaGenerationError, PydanticUserError) as error:
         problem = str(error).partition("\n")[0]

@@ -5,13 +5,13 @@ and one that hangs or crashes affects no other.
 """
 
 import gc
-import inspect
 import random
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 
+from nemo_aligner.common.annotations import signature_of
 from nemo_aligner.data.chat.messages import Call
 from nemo_aligner.distributed.workers.failure import Failure, describe, location
 from nemo_aligner.distributed.workers.retry import retry
@@ -208,7 +208,7 @@ def _is_factory(value: object) -> bool:
     if not callable(value):
         return False
     try:
-        inspect.signature(value).bind()
+        signature_of(value).bind()
     except TypeError:
         return False
     except ValueError:  # a built-in has no signature

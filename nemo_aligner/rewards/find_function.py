@@ -8,6 +8,7 @@ import importlib.util
 import inspect
 import io
 import os
+import platform
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -18,6 +19,8 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from nemo_aligner.common import migration
+from nemo_aligner.common.secrets import shown_tool
+from nemo_aligner.common.user_processes import share_with_children
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.package_info import __package_name__
 from nemo_aligner.rewards.reach import Reach, is_users_file
@@ -26,17 +29,29 @@ GRADERS = "nemo_aligner.rewards.graders"  # the package of the built-in rewards
 # Follows a pickle, whose bytecode would crash another version, and precedes any `migration.ending_of_pickle`.
 PYTHON_MARK = b"\nPython %d.%d" % sys.version_info[:2]
 _PYTHON_OF_PICKLE = re.compile(rb"\nPython \d+\.\d+(?=(?:\n.{71})?\Z)")
+_UNIMPORTABLE = "rs_reward_"  # begins the name of a module whose file no import would find
 PICKLE = ".pickle"  # ends the file of a function that `nemo_aligner.train` has written
 
 
 class Revision(NamedTuple):
-    """Identifies a version of the user's code. It has changed only if both fields differ.
+    """Identifies a version of the user's code, by digests of its files and of its `Reach`.
 
-    Files change with a comment or a moved line, and a fingerprint with a value such as the time of the import.
+    A pickle, which holds bytecode, also has the version of Python and the fingerprint of its outline.
     """
 
     files: str
     fingerprint: str
+    python: str | None = None
+    outline: str | None = None
+
+    def differs_from(self, earlier: "Revision") -> bool:
+        """Return whether both the files and what the code reaches have changed.
+
+        Files change with a comment or a moved line, and a fingerprint with a value such as the time of the import.
+        """
+        if self.files == earlier.files or self.fingerprint == earlier.fingerprint:
+            return False
+        return self.python == earlier.python or self.outline is None or self.outline != earlier.outline
 
 
 @dataclass(frozen=True)
@@ -74,7 +89,8 @@ class Source:
         return Path(path).expanduser().resolve().parent if is_file else Path.cwd()
 
     def error(self, problem: str, remedy: str) -> ConfigError:
-        return ConfigError(one_line(f"{self.key}.{self.setting}={self.target!r}: {problem}; {remedy}", limit=1000))
+        shown = shown_tool(self.target)
+        return ConfigError(one_line(f"{self.key}.{self.setting}={shown!r}: {problem}; {remedy}", limit=1000))
 
 
 def names_of(targets: Sequence[str]) -> dict[str, str]:
@@ -126,6 +142,8 @@ def find_named(source: Source, what: str) -> Any:
         raise source.error(f"names no {what}", remedy)
 
     module = _import_file(source, Path(path).expanduser()) if is_file else _import_module(source, path, source.folder)
+    if is_users_file(getattr(module, "__file__", None)):
+        share_with_children(None if module.__name__.startswith(_UNIMPORTABLE) else module.__name__)
     if not hasattr(module, name):
         raise source.error(f"{path} has no attribute {name!r}", f"correct the {what}'s name")
     return getattr(module, name)
@@ -158,7 +176,11 @@ def revision_of(source: Source, code: Any, has_schema: bool = False) -> Revision
     if not (files or source.content):
         return None
     contents = [source.content or b"", repr(getattr(code, "reward_sees", None)).encode(), *map(Path.read_bytes, files)]
-    return Revision(hashlib.sha256(b"".join(contents)).hexdigest(), reach.fingerprint)
+    digest = hashlib.sha256(b"".join(contents)).hexdigest()
+    if source.content is None:
+        return Revision(digest, reach.fingerprint)
+    outline = Reach.of(code, has_schema, is_outline=True)
+    return Revision(digest, reach.fingerprint, platform.python_version(), outline.fingerprint)
 
 
 @functools.cache
@@ -249,7 +271,7 @@ def _execute_file(file: Path) -> ModuleType:
     spec = importlib.util.find_spec(file.stem) if has_name else None
     if spec is not None and spec.origin == str(file):
         return importlib.import_module(file.stem)
-    spec = importlib.util.spec_from_file_location(f"rs_reward_{file.stem}", file)
+    spec = importlib.util.spec_from_file_location(f"{_UNIMPORTABLE}{file.stem}", file)
     module = importlib.util.module_from_spec(spec)
     sys.modules[spec.name] = module  # dataclasses and pickle look up a class's module there
     spec.loader.exec_module(module)

@@ -1,24 +1,26 @@
 """Follows the references of a user's function, to find the code and the values on which its results depend."""
 
+import contextlib
 import dis
 import functools
 import hashlib
 import importlib.util
-import inspect
 import os
 import random
 import site
 import sys
 import sysconfig
+import types
 import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, ForwardRef, TypeAliasType
 
 import cloudpickle
 
+from nemo_aligner.common.annotations import annotations_of
 from nemo_aligner.rewards.pip_records import PACKAGE_FOLDERS, recorded_files
 
 _LIBRARY_FOLDERS = tuple(
@@ -35,6 +37,8 @@ _OF_CODE = (
     "co_exceptiontable", "co_names", "co_varnames", "co_freevars", "co_cellvars", "co_argcount", "co_posonlyargcount",
     "co_kwonlyargcount",
 )  # fmt: skip
+_OPERATORS = ("BINARY_OP", "COMPARE_OP", "CONTAINS_OP", "IS_OP")
+_OF_DATACLASSES = "__create_fn__"  # begins the qualified name of the code of a generated method
 _HAS_DOCSTRING = 0x4000000  # a flag of code objects since Python 3.14
 
 
@@ -54,9 +58,15 @@ class Reach:
     files: frozenset[Path]
 
     @classmethod
-    def of(cls, code: object, has_schema: bool = False) -> "Reach":
-        """Follow the references of `code`. With `has_schema`, as for a tool, docstrings and annotations count too."""
-        walk = _Walk(has_schema)
+    def of(cls, code: object, has_schema: bool = False, is_outline: bool = False) -> "Reach":
+        """Follow the references of `code`.
+
+        Args:
+            has_schema: docstrings and annotations count too, as they do for a tool.
+            is_outline: of the bytecode, only names, constants and operators count. The rest changes with Python's patch
+                releases.
+        """
+        walk = _Walk(has_schema, is_outline)
         try:
             parts = [walk.digest(code)]
             while walk.classes:
@@ -76,14 +86,28 @@ def is_users_file(file: str | None) -> bool:
     return not any(path.relative_to(folder) in recorded_files(folder) for folder in path.parents)
 
 
+def is_lazy_import(value: object) -> bool:
+    """Return whether a module's variable is still the placeholder of a `lazy import`, which Python 3.15 has."""
+    return type(value) is getattr(types, "LazyImportType", None)
+
+
+def _imported(value: Any) -> Any:
+    """Return what a lazy import stands for. Any other value, and one that cannot be imported, stays as it is."""
+    with contextlib.suppress(Exception):  # the function may never use it
+        return value.resolve() if is_lazy_import(value) else value
+    return value
+
+
 class _Walk:
-    def __init__(self, has_schema: bool):
+    def __init__(self, has_schema: bool, is_outline: bool):
+        self._is_outline = is_outline
         self.texts, self.files = set[str](), set[Path]()
         self.classes: list[type] = []  # visited last, so that the order of a set of their instances does not matter
         self._has_schema, self._is_in_data = has_schema, False
         self._visited: dict[int, tuple[object, str]] = {}  # keeps the objects alive, so that their ids stay unique
 
     def digest(self, value: Any) -> str:
+        value = _imported(value)
         kind = type(value)
         if kind in (str, bytes) and not self._is_in_data:
             self.texts.add(value if kind is str else value.decode(errors="replace"))
@@ -109,7 +133,7 @@ class _Walk:
             for name, value in sorted(vars(kind).items())
             if not name.startswith(("__", "_abc_")) or name == "__call__" or isinstance(value, _FUNCTION_HOLDERS)
         }
-        members["fields"] = getattr(kind, "__pydantic_fields__", None) or inspect.get_annotations(kind)
+        members["fields"] = getattr(kind, "__pydantic_fields__", None) or annotations_of(kind)
         return self.digest([kind.__qualname__, kind.__bases__, members, self._has_schema and kind.__doc__])
 
     def _parts(self, value: Any) -> Iterable[str]:
@@ -123,6 +147,10 @@ class _Walk:
             return (self.digest(key) + self.digest(each) for key, each in items)
         if kind is FunctionType:
             return self._function_parts(value)
+        if kind is ForwardRef:
+            return [value.__forward_arg__]
+        if kind is TypeAliasType:
+            return [value.__name__, self.digest(value.__value__)]
         if kind is CACHED_FUNCTION:
             return [self.digest(value.__wrapped__), self.digest(getattr(value, "reward_sees", None))]
         if issubclass(kind, ModuleType):
@@ -135,6 +163,8 @@ class _Walk:
         return self._object_parts(value)
 
     def _function_parts(self, function: FunctionType) -> Iterator[str]:
+        if self._is_outline and function.__code__.co_qualname.startswith(_OF_DATACLASSES):
+            return
         held = [cell.cell_contents for cell in function.__closure__ or () if _is_filled(cell)]
         yield self.digest([function.__defaults__, function.__kwdefaults__, held, vars(function)])
         module = str(function.__globals__.get("__name__"))
@@ -143,22 +173,25 @@ class _Walk:
             yield f"{module}.{function.__qualname__}"
             return
         if self._has_schema:
-            yield self.digest([function.__doc__, function.__annotations__])
+            yield self.digest([function.__doc__, annotations_of(function)])
         yield from self._code_parts(function.__code__, function.__globals__)
 
     def _code_parts(self, code: CodeType, variables: dict[str, Any]) -> Iterator[str]:
         """Yield everything in a code object except its name, its location and its docstring, and what it refers to."""
-        yield ascii([code.co_flags & ~_HAS_DOCSTRING, *(getattr(code, name, None) for name in _OF_CODE)])
-        for instruction in dis.get_instructions(code):
+        if not self._is_outline:
+            yield ascii([code.co_flags & ~_HAS_DOCSTRING, *(getattr(code, name, None) for name in _OF_CODE)])
+        for instruction in _outline(code) if self._is_outline else dis.get_instructions(code):
             operation, argument = instruction.opname, instruction.argval
-            # A constant counts by its value, since a docstring shifts its index.
-            yield operation if instruction.opcode in dis.hasconst else f"{operation} {instruction.arg}"
+            if instruction.opcode in dis.hasconst:  # it counts by its value, since a docstring shifts its index
+                yield operation
+            else:
+                yield f"{operation} {instruction.argrepr or argument if self._is_outline else instruction.arg}"
             if instruction.opcode in dis.hasconst:
                 constant = code.co_consts[instruction.arg or 0]
                 is_code = isinstance(constant, CodeType)
                 yield from self._code_parts(constant, variables) if is_code else [self.digest(constant)]
             if operation in ("LOAD_GLOBAL", "LOAD_NAME") and argument in variables:
-                value = variables[argument]
+                value = _imported(variables[argument])
                 is_module = issubclass(type(value), ModuleType)
                 yield from self._module_parts(value, code.co_names) if is_module else [self.digest(value)]
             elif operation == "IMPORT_NAME":
@@ -212,6 +245,17 @@ class _Walk:
             return False
         self.files.add(Path(str(file)))
         return True
+
+
+def _outline(code: CodeType) -> list[dis.Instruction]:
+    """Return the instructions with a name, a constant or an operator, once each and in the order of the source."""
+    by_place = {}
+    for instruction in dis.get_instructions(code):
+        has_operand = instruction.opcode in (*dis.hasconst, *dis.hasname) or instruction.opname == "LOAD_SMALL_INT"
+        place = tuple(instruction.positions or [None])
+        if (has_operand or instruction.opname in _OPERATORS) and None not in place:
+            by_place[place, instruction.opname, instruction.arg] = instruction
+    return [by_place[key] for key in sorted(by_place, key=lambda key: key[0])]
 
 
 def _is_filled(cell: Any) -> bool:

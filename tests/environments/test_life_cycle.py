@@ -180,11 +180,10 @@ def test_a_text_environment(closing):
     assert [ask(pool, "reply", text) for text in ("door", "piano")] == [Outcome(["No."]), Outcome([], is_done=True)]
 
 
-def test_methods_with_a_docstring_stay_tools(closing):
+def test_hooks_with_a_docstring_are_no_tools(closing):
     pool = closing(with_tools("office.py:Door", ()))
     opening = ask(pool, "begin", CHAT, 0)
-    assert [tool["function"]["name"] for tool in opening.tools] == ["close", "reply_to"] and not opening.replies
-    assert ask(pool, "call", [Call("close")] * 2) == Outcome(["", "The episode has already ended."], is_done=True)
+    assert opening.tools == [] and opening.replies
 
 
 def test_a_reward_iterates_over_messages_if_the_setting_says_so(closing):

@@ -134,26 +134,20 @@ def verl(solution_str, answer, extra_info=None):
 def verl_with_a_log(solution_str, answer):
     return {"score": float(solution_str == answer), "prediction": solution_str}
 
-def unknown_names(queries, outputs):
-    return [q.endswith("?") and o == "two" for q, o in zip(queries, outputs)]
-
-def half_unknown_names(prompts, outputs):
-    return unknown_names(prompts, outputs)
-
-def unused(_, completions):
-    return [c == "two" for c in completions]
+def verl_batch(data_sources=None, solution_strs=(), **kwargs):
+    return [text == "two" for text in solution_strs]
 
 def other_order(response, prompt):
-    return unknown_names(prompt, response)
+    return trl(prompt, response, ['two', 'four'])
 
 def only_responses(responses):
     return [response == "two" for response in responses]
 
-def by_place_only(queries, outputs, /, *, answer):
-    return trl(queries, outputs, answer)
+def by_place_only(completions, prompts, /, *, answer):
+    return trl(prompts, completions, answer)
 
 def decorated(*args, **kwargs):
-    return trl(*args, answer=kwargs["answer"])
+    return only_responses(*args, responses=kwargs["responses"])
 
 def absent_key_with_a_default(responses, answer, level=(1, 0)):
     return [r == a and l for r, a, l in zip(responses, answer, level)]
@@ -166,12 +160,15 @@ def test_arguments_are_what_they_are_called(reward_file, name):
     assert score_with(load_reward_function(f"{file}:{name}")).tolist() == [1.0, 0.0]
 
 
-def test_the_ground_truth_of_verl_s_records(reward_file):
+@pytest.mark.parametrize("name", ["verl", "batch"])
+def test_the_ground_truth_of_verl_s_records(reward_file, name):
     file = reward_file(
+        "def batch(data_source, solution_strs, ground_truths):\n"
+        "    return [a == b for a, b in zip(solution_strs, ground_truths)]\n"
         "def verl(data_source, solution_str, ground_truth, extra_info=None):\n"
         "    return float(data_source == 'sums' and solution_str == ground_truth)\n"
     )
-    function = load_reward_function(f"{file}:verl", {"data_source": "sums"})
+    function = load_reward_function(f"{file}:{name}", {"data_source": "sums"})
     records = [{"reward_model": {"ground_truth": "two", "style": "rule"}}, {"ground_truth": "four"}]
     assert score(function, PROMPTS, RESPONSES, **{**COLUMNS, "records": records}).tolist() == [1.0, 0.0]
 
@@ -181,11 +178,12 @@ def test_the_ground_truth_of_verl_s_records(reward_file):
     [
         ("queries, prompts, labels", "its 'queries' are OpenRLHF's, prompt and response in one; take 'responses'"),
         ("prompts", "none of its arguments ['prompts'] is the responses; call one 'responses'"),
+        ("predictions, references", "none of its arguments ['predictions', 'references'] is the responses"),
         ("outputs, *, records", "none of its arguments ['outputs', 'records'] is the responses"),
     ],
 )
 def test_a_function_for_another_trainer_that_does_not_work_here_is_refused(reward_file, arguments, message):
-    file = reward_file(f"def reward({arguments}):\n    return []\n", name=f"foreign_{len(arguments)}.py")
+    file = reward_file(f"def reward({arguments}):\n    return []\n", name=f"foreign_{arguments[:2]}.py")
     assert message in one_line_error(f"{file}:reward")
 
 
@@ -194,11 +192,7 @@ def test_a_function_for_another_trainer_that_does_not_work_here_is_refused(rewar
     [
         ("data_source, solution_str", "takes 'data_source', which the prompt's keys ['text', 'answer'] lack; choose"),
         ("samples, prompts, outputs, **kwargs", "takes 'samples', which the prompt's keys ['text', 'answer'] lack"),
-        (
-            "question, answer",
-            "'answer' may stand for the responses or for the prompt's key of that name; call the resp",
-        ),
-        ("answer, responses", "'answer' may stand for the prompts or for the prompt's key of that name; call the prom"),
+        ("predictions, references, **kwargs", "takes 'predictions', which the prompt's keys ['text', 'answer'] lack"),
     ],
 )
 def test_a_name_that_the_prompts_do_not_explain_is_refused(reward_file, arguments, message):

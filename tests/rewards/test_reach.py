@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from nemo_aligner.rewards.find_function import Revision
 from nemo_aligner.rewards.reach import Reach, is_users_file
 
 PROGRAM = """
@@ -80,23 +81,42 @@ def in_a_fork(work):
 pydantic.create_model("Imports", number=int)
 for program in json.load(sys.stdin):
     content = in_a_fork(lambda: exec(program, vars(__main__)) or pickled_together([__main__.reward])[0])
-    print(in_a_fork(lambda: Reach.of(pickle.loads(content)).fingerprint.encode()).decode(), flush=True)
+    reach = lambda: Reach.of(pickle.loads(content), is_outline=sys.argv[1] == "True")
+    print(in_a_fork(lambda: reach().fingerprint.encode()).decode(), flush=True)
 """
 
 
-def fingerprints(edits, seed):
+def fingerprints(edits, seed, is_outline):
     assert all(old in PROGRAM for old, _ in edits)
     programs = json.dumps([PROGRAM.replace(old, new, 1) for old, new in edits])
     variables = os.environ | {"PYTHONHASHSEED": seed}
     return subprocess.check_output(
-        [sys.executable, "-c", FINGERPRINTS], input=programs, text=True, env=variables
+        [sys.executable, "-c", FINGERPRINTS, str(is_outline)], input=programs, text=True, env=variables
     ).split()
 
 
-def test_only_an_edit_with_an_effect_changes_the_fingerprint():
-    original, *others = fingerprints([("", ""), *OTHER], seed="1")
+@pytest.mark.parametrize("is_outline", [False, True])
+def test_only_an_edit_with_an_effect_changes_the_fingerprint(is_outline):
+    original, *others = fingerprints([("", ""), *OTHER], seed="1", is_outline=is_outline)
     assert len({original, *others}) == 1 + len(OTHER)
-    assert fingerprints(SAME, seed="2") == [original] * len(SAME)
+    assert fingerprints(SAME, seed="2", is_outline=is_outline) == [original] * len(SAME)
+
+
+def test_a_patch_release_of_python_changes_no_function():
+    def reward(text):
+        try:
+            return float(text)
+        except ValueError:
+            return 0
+
+    def revision(function, python):
+        return Revision(python, Reach.of(function).fingerprint, python, Reach.of(function, is_outline=True).fingerprint)
+
+    before = revision(reward, "3.15.0")
+    reward.__code__ = reward.__code__.replace(co_exceptiontable=b"")  # 3.15.1 changed these tables
+    assert not revision(reward, "3.15.1").differs_from(before)
+    assert revision(reward, "3.15.0")._replace(files="edited").differs_from(before)
+    assert revision(lambda text: int(text), "3.15.1").differs_from(before)
 
 
 @pytest.mark.parametrize("call", ["return helpers.check(text)", "import helpers; return helpers.check(text)"])

@@ -117,9 +117,9 @@ def _input_in_words(key: str, request: TrainRequest) -> str:
 
 
 def _is_revised(before: Sequence[Sequence[str]], now: Sequence[Revision]) -> bool:
-    """Return whether any of the functions has both other files and another fingerprint than it had."""
+    """Return whether any of the functions differs from its stored revision."""
     pairs = zip((Revision(*each) for each in before), now, strict=False)
-    return any(old.files != new.files and old.fingerprint != new.fingerprint for old, new in pairs)
+    return any(new.differs_from(old) for old, new in pairs)
 
 
 class StoredRun:

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any
 
+from nemo_aligner.common.annotations import signature_of
 from nemo_aligner.common.caller import current_caller
 from nemo_aligner.rewards import trl
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD_DIGEST, environment_reward
@@ -21,7 +22,6 @@ from nemo_aligner.rewards.find_function import (
     revision_of,
 )
 from nemo_aligner.rewards.functions.parameters import (
-    PROMPT_KEYS,
     REASONING,
     TRL_LOGS,
     read_parameters,
@@ -74,8 +74,8 @@ def load_function(source: Source, constants: dict, completions: str = "text", se
         function, constants = _instance(source, function, constants), {}
     declared = declared_view(source, function)
     view = chosen_view(sees, declared)
-    if takes_sample_and_item(function) and (grader := _as_openai_grader(source, function, constants)):
-        function, constants = grader, {}
+    if takes_sample_and_item(function):
+        function, constants = _as_openai_grader(source, function, constants), {}
     traits = function.traits if is_grader_class(type(function)) else Traits()
     if traits.is_openai_grader:
         digest, view = function.digest or digest, "answer"
@@ -119,33 +119,16 @@ def _instance(source: Source, kind: Any, settings: dict) -> Callable:
         raise source.error(f"{kind.__name__}(**kwargs) raised {type(error).__name__}: {error}", "fix it") from error
 
 
-def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Callable | None:
-    """Wrap a function `f(sample, item)` as an OpenAI-format grader; return None if it scores whole batches instead.
-
-    A function that reads a named field of either argument is a grader. Any other function is a batch function if it
-    requires more arguments, or if a trial call with two empty lists behaves like a call on an empty batch.
-
-    Raises:
-        ConfigError: if a grader requires arguments that `constants` does not supply.
-    """
+def _as_openai_grader(source: Source, function: Callable, constants: dict) -> Callable:
+    """Wrap a function `f(sample, item)` as a grader. Raises ConfigError if `constants` lacks its other arguments."""
     from nemo_aligner.rewards.graders.openai.reward import FunctionGrader  # other functions start faster without it
 
-    grader = FunctionGrader(function, constants)
     try:
-        inspect.signature(function).bind({}, {}, **constants)
+        signature_of(function).bind({}, {}, **constants)
     except TypeError as error:
-        if not grader.names_fields:
-            return None
         remedy = f"set its other arguments in {source.key}.kwargs"
         raise source.error(f"it cannot be called as grade(sample, item): {error}", remedy) from None
-    if not grader.names_fields:
-        try:
-            value = _settled(function([], [], **constants))
-        except (Exception, SystemExit) as error:  # reading a field of a list is a TypeError or an AttributeError
-            is_grader = isinstance(error, TypeError | AttributeError | SystemExit) or source.target.endswith("grade")
-            return grader if is_grader else None
-        return None if isinstance(value, list | tuple) or getattr(value, "ndim", 0) == 1 else grader
-    return grader
+    return FunctionGrader(function, constants)
 
 
 @functools.cache
@@ -264,8 +247,6 @@ class RewardFunction:
         rollouts = {**rollouts, "responses": shown}
         # Copies, as the function may change its lists, and may be called again.
         arguments |= {name: copy.copy(rollouts[column]) for name, column in takes.rollout_columns.items()}
-        present = (name for name in takes.keys_if_present if any(name in record for record in records))
-        arguments |= {name: [record.get(name) for record in records] for name in present if name not in PROMPT_KEYS}
         if "completions" in arguments:
             arguments["completions"] = list(map(trl.completion, arguments["completions"]))
             if "prompts" in arguments:

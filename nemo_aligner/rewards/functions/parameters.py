@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from inspect import Parameter
 
+from nemo_aligner.common.annotations import signature_of
 from nemo_aligner.rewards.find_function import Source
 
 ROLLOUT_COLUMNS = ("prompts", "responses", "response_tokens", "raw_responses", "records", "finished")
@@ -17,6 +18,7 @@ ROLLOUT_COLUMNS = ("prompts", "responses", "response_tokens", "raw_responses", "
 # Rollout columns as other trainers call them.
 TRL_NAMES = {"completions": "responses", "completion_ids": "response_tokens"}
 VERL_NAMES = {"solution_str": "responses", "solution_strs": "responses"}  # one response per call, or a batch
+VERL_PLURALS = {"data_sources": "data_source", "ground_truths": "ground_truth", "extra_infos": "extra_info"}
 TRL_LOGS = ("log_metric", "log_extra")
 # Where the prompts have no key of that name: unknown outside a run, and without `model.rs.environment`.
 OF_A_RUN = ("step", "trainer_state")
@@ -26,7 +28,6 @@ NO_KEYS = (*OF_A_RUN, *OF_TOOLS)
 SINGULAR = {"prompt": "prompts", "response": "responses", "completion": "responses"}
 PROMPT_KEYS = ("text", "prompt")
 REASONING = "reasoning"  # of the response, where the prompt has no key of that name
-_OTHER_VIEWS = frozenset(("raw_responses", "response_tokens", REASONING))
 _COMMON_NAMES = {**{name: name for name in ROLLOUT_COLUMNS}, **TRL_NAMES}
 _KNOWN_NAMES = {**_COMMON_NAMES, **VERL_NAMES}
 
@@ -38,10 +39,9 @@ class Parameters:
     Attributes:
         rollout_columns: the rollout column of each argument that gets one, also through `**kwargs`.
         named: the rollout columns that a parameter names.
-        guessed: the entries of `rollout_columns` that follow from a singular name or a parameter's position.
+        singular: the entries of `rollout_columns` that follow from a singular name.
         keys: the parameters that get a key of the prompts' records.
         needed_keys: the entries of `keys` that have no default value.
-        keys_if_present: the names in `guessed` that get the prompts' key of their name instead, if there is one.
         constants: the names of the arguments that are the same in every call.
         logs: the parameters that get one of TRL's logging functions.
         by_position: the parameters that cannot be passed by name.
@@ -49,14 +49,14 @@ class Parameters:
         takes_all: there is a `**kwargs`.
         uses_all: the function's code reads its `**kwargs`.
         takes_one: the function is called for one response at a time, as in verl.
+        is_verls: the function takes verl's `solution_str` or `solution_strs`.
     """
 
     rollout_columns: Mapping[str, str]
     named: frozenset[str]
-    guessed: Mapping[str, str]
+    singular: Mapping[str, str]
     keys: list[str]
     needed_keys: list[str]
-    keys_if_present: list[str]
     constants: list[str]
     logs: list[str]
     by_position: list[str]
@@ -64,12 +64,13 @@ class Parameters:
     takes_all: bool
     uses_all: bool
     takes_one: bool
+    is_verls: bool
 
 
 def read_parameters(source: Source, function: Callable, constants: Collection[str], by_name: bool) -> Parameters:
     """Inspect a reward function's parameters, and return which column or constant each of them gets.
 
-    With `by_name`, a function with `*args, **kwargs` is passed keyword arguments.
+    With `by_name`, a function with `*args, **kwargs` is passed `completions`, as in TRL.
 
     Raises:
         ConfigError: if the function needs what it cannot be given, or does not take the responses.
@@ -79,20 +80,17 @@ def read_parameters(source: Source, function: Callable, constants: Collection[st
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters)
     free = [p for p in named if p.name not in constants]
     columns = {p.name: _KNOWN_NAMES[p.name] for p in free if p.name in _KNOWN_NAMES}
-    guessed = _guess(named, columns, constants)
-    columns |= guessed
+    singular = _by_singular_names(named, columns, constants)
+    columns |= singular
     _check(source, [p.name for p in named], columns, constants, takes_all)
     keys = [p for p in free if p.name not in (*columns, *TRL_LOGS)]
     unnamed = {name: column for name, column in _COMMON_NAMES.items() if column not in columns.values()}
-    # If the function takes another view of the responses, a parameter's position counts only if no column has its name.
-    has_view = not _OTHER_VIEWS.isdisjoint(p.name for p in free)
     return Parameters(
         rollout_columns=columns | unnamed if takes_all else columns,
         named=frozenset(columns.values()),
-        guessed=guessed,
+        singular=singular,
         keys=[p.name for p in keys],
         needed_keys=[p.name for p in keys if p.default is p.empty and p.name != REASONING],
-        keys_if_present=[name for name in guessed if has_view and name not in SINGULAR],
         constants=[*constants],
         logs=[p.name for p in free if p.name in TRL_LOGS],
         by_position=[p.name for p in named if p.kind is p.POSITIONAL_ONLY],
@@ -101,6 +99,7 @@ def read_parameters(source: Source, function: Callable, constants: Collection[st
         takes_all=takes_all,
         uses_all=takes_all and _uses(function, parameters[-1].name),
         takes_one=any(p.name == "solution_str" for p in named),
+        is_verls=any(p.name in VERL_NAMES for p in named),
     )
 
 
@@ -110,7 +109,7 @@ def takes_sample_and_item(function: Callable) -> bool:
     It is False if another parameter is named after rollout data, such as `prompts` or `completions`.
     """
     try:
-        names = [*inspect.signature(function).parameters]
+        names = [*signature_of(function).parameters]
     except ValueError:  # which `read_parameters` reports
         return False
     return names[:2] == ["sample", "item"] and {*_KNOWN_NAMES, *SINGULAR}.isdisjoint(names)
@@ -134,20 +133,19 @@ def _check(
         raise source.error("its 'queries' are OpenRLHF's, prompt and response in one", "take 'responses' instead")
     judged = {*columns.values()} | ({*names} & {*OF_TOOLS, REASONING})
     if not takes_all and judged <= {"prompts", "records"}:
-        raise source.error(f"none of its arguments {names} is the responses", "call one 'responses'")
+        remedy = "call one 'responses' or 'completions'; the others are 'prompts', 'answer' and the dataset's columns"
+        raise source.error(f"none of its arguments {names} is the responses", remedy)
 
 
 def _parameters(source: Source, function: Callable, by_name: bool) -> list[Parameter]:
     try:
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = list(signature_of(function).parameters.values())
     except ValueError as error:
         raise source.error("its arguments cannot be inspected", "wrap it in a Python function") from error
     if parameters and parameters[0].kind is Parameter.VAR_POSITIONAL:  # such as a decorator's `*args, **kwargs`
-        takes_names = parameters[-1].kind is Parameter.VAR_KEYWORD
-        if takes_names and (by_name or _wraps_trl_function(function)):
-            parameters[:1] = [Parameter(name, Parameter.KEYWORD_ONLY) for name in ("prompts", "completions")]
-        else:
-            parameters[:1] = [Parameter(name, Parameter.POSITIONAL_ONLY) for name in ("prompts", "responses")]
+        responses = "completions" if by_name or _wraps_trl_function(function) else "responses"
+        if parameters[-1].kind is Parameter.VAR_KEYWORD:
+            parameters[:1] = [Parameter(name, Parameter.KEYWORD_ONLY) for name in ("prompts", responses)]
     return parameters
 
 
@@ -155,7 +153,7 @@ def _wraps_trl_function(wrapper: Callable, depth: int = 4) -> bool:
     """Return whether a decorator's wrapper without `functools.wraps` holds a function with TRL's `completions`."""
     held = inspect.getclosurevars(wrapper).nonlocals.values() if inspect.isfunction(wrapper) and depth else ()
     return any(
-        "completions" in inspect.signature(each).parameters or _wraps_trl_function(each, depth - 1)
+        "completions" in signature_of(each).parameters or _wraps_trl_function(each, depth - 1)
         for each in filter(inspect.isfunction, held)
     )
 
@@ -169,20 +167,11 @@ def _uses(function: Callable, parameter: str) -> bool:
     return any(name == parameter or (isinstance(name, tuple) and parameter in name) for name in loads)
 
 
-def _guess(named: list[Parameter], known: dict[str, str], constants: Collection[str]) -> dict[str, str]:
-    """Guess which parameters of a reward function get the prompts and the responses; return {parameter: column}.
-
-    The guess uses singular names, such as `completion`, and then the first two positions. Parameters that are named
-    after a column are left out. TRL and verl pass every argument by name, so in their functions the position counts
-    only for names that begin with an underscore.
-    """
-    places: list = [parameter.name for parameter in named if parameter.kind is not Parameter.KEYWORD_ONLY][:2]
-    if any(name in {**TRL_NAMES, **VERL_NAMES} for name in known):
-        places = [name if name.startswith("_") else None for name in places]
-    by_place = zip(places, ("prompts", "responses"), strict=True) if len(places) == 2 else ()
-    names = {parameter.name for parameter in named} - known.keys() - {*constants} - {*TRL_LOGS, *NO_KEYS, REASONING}
-    guessed: dict[str, str] = {}
-    for name, column in (*SINGULAR.items(), *by_place):
-        if name in names - guessed.keys() and column not in {*known.values(), *guessed.values()}:
-            guessed[name] = column
-    return guessed
+def _by_singular_names(named: list[Parameter], known: dict[str, str], constants: Collection[str]) -> dict[str, str]:
+    """Return the column of each parameter such as `completion`, unless another one names that column."""
+    names = {parameter.name for parameter in named} - {*constants}
+    columns: dict[str, str] = {}
+    for name, column in SINGULAR.items():
+        if name in names and column not in {*known.values(), *columns.values()}:
+            columns[name] = column
+    return columns

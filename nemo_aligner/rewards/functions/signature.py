@@ -7,7 +7,14 @@ from nemo_aligner.data.nlp.columns import likely_column
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.find_function import Revision, Source
-from nemo_aligner.rewards.functions.parameters import NO_KEYS, OF_A_RUN, PROMPT_KEYS, REASONING, Parameters
+from nemo_aligner.rewards.functions.parameters import (
+    NO_KEYS,
+    OF_A_RUN,
+    PROMPT_KEYS,
+    REASONING,
+    VERL_PLURALS,
+    Parameters,
+)
 from nemo_aligner.rewards.functions.reasoning_view import View
 from nemo_aligner.rewards.traits import Traits
 
@@ -57,7 +64,7 @@ class Signature:
     def columns(self) -> set[str]:
         """The names of the rollout data that the reward function must be given, such as "prompts" and "responses"."""
         takes = self.parameters
-        needs_records = {*takes.needed_keys, *takes.keys_if_present} - {*NO_KEYS}
+        needs_records = {*takes.needed_keys} - {*NO_KEYS}
         return {*takes.rollout_columns.values(), *(["records"] if needs_records else [])}
 
     @property
@@ -66,8 +73,12 @@ class Signature:
         takes = self.parameters
         reads_all = (takes.uses_all or "records" in takes.named) and not self.traits.is_grader
         unnamed = (*self.optional_keys, "prompt") if reads_all else ()
-        nested = ["reward_model"] if takes.takes_one else []
-        return frozenset([*takes.keys, *takes.keys_if_present, *unnamed, *nested, *self.traits.record_keys])
+        nested = (
+            ["reward_model", *(VERL_PLURALS[key] for key in takes.keys if key in VERL_PLURALS)]
+            if takes.is_verls
+            else []
+        )
+        return frozenset([*takes.keys, *unnamed, *nested, *self.traits.record_keys])
 
     @property
     def reasoning_arguments(self) -> list[str]:
@@ -86,11 +97,18 @@ class Signature:
     def flat(self, record: dict) -> dict:
         """Return the columns of a dataset row that the reward function can take as arguments.
 
-        For a verl-style function, they include the entries of the nested dict `reward_model`.
+        For a verl-style function, they include the entries of the nested dict `reward_model`, and the plural names
+        of verl's batches.
         """
         record = user_columns(record)
-        nested = record.get("reward_model") if self.parameters.takes_one else None
-        return {**nested, **record} if isinstance(nested, dict) else record
+        if not self.parameters.is_verls:
+            return record
+        if isinstance(nested := record.get("reward_model"), dict):
+            record = {**nested, **record}
+        plurals = {
+            name: record[key] for name, key in VERL_PLURALS.items() if key in record and name in self.parameters.keys
+        }
+        return {**plurals, **record}
 
     def problem_with(self, record: dict, given: Collection[str] = OF_A_RUN) -> str | None:
         """Return why the reward function cannot score responses to the dataset row `record`, or None if it can.
@@ -101,11 +119,11 @@ class Signature:
             given: which of the arguments `step`, `trainer_state` and `environments` the command can pass.
         """
         keys, takes = self.flat(record).keys(), self.parameters
-        for name, column in takes.guessed.items():
-            if name in keys and name not in (*PROMPT_KEYS, *takes.keys_if_present):
+        for name, column in takes.singular.items():
+            if name in keys and name not in PROMPT_KEYS:
                 return (
                     f"the reward function's {name!r} may stand for the {column} or for the prompt's key of that name; "
-                    f"call the {column} {column!r}, or put {name!r} last to get the key"
+                    f"call the {column} {column!r}, and {name!r} then gets the key"
                 )
         for name in (name for name in takes.needed_keys if name not in keys):
             if name not in NO_KEYS:
@@ -150,7 +168,7 @@ class Signature:
 
     def hidden_keys(self, record: dict) -> list[str]:
         """Return the dataset columns that the reward function cannot get, as another argument has their name."""
-        others = {*self.parameters.rollout_columns, *self.parameters.constants} - {*self.parameters.keys_if_present}
+        others = {*self.parameters.rollout_columns, *self.parameters.constants}
         return [key for key in record if key in others and key not in PROMPT_KEYS]
 
 

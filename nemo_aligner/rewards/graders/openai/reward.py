@@ -131,8 +131,7 @@ class FunctionGrader(OpenAIGrader):
     """Runs a user's function `grade(sample, item)` as a grader. `constants` are the function's further arguments."""
 
     def __init__(self, function: Callable, constants: Mapping[str, Any]):
-        part = OwnFunction(function, constants)
-        self.plan, self.names_fields = Plan({"": part}), bool(part.fields)
+        self.plan = Plan({"": OwnFunction(function, constants)})
 
 
 @dataclass(frozen=True, kw_only=True)

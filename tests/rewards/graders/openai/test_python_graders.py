@@ -242,17 +242,3 @@ def test_missing_packages_and_corpora_are_named(monkeypatch):
     lines = "    import nltk, skbio", "    return len(nltk.word_tokenize(sample['output_text']))"
     packages, corpora = tried(python("try:", *lines, "except Exception:", "    return 0"))
     assert packages.endswith("run pip install scikit-bio") and corpora.endswith("nltk.downloader punkt_tab")
-
-
-@pytest.mark.parametrize(
-    "code",
-    [
-        "def f(sample, item):\n    return [int(text) for text in item]",
-        "def f(sample, item):\n    assert item\n    return [int(text) for text in item]",
-        "async def f(sample, item):\n    return [int(text) for text in item]",
-        "def f(sample, item, city):\n    return [int(text) * (each == 'Oslo') for text, each in zip(item, city)]",
-    ],
-)
-def test_a_batch_function_may_have_the_parameters_of_a_grader(code):
-    Path("batch.py").write_text(code)
-    assert load_reward_function("batch.py:f")(["a", "b"], ["1", "2"], records=[ROW] * 2) == [1, 2]
