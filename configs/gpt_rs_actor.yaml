@@ -128,7 +128,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     # leave out the rows of an epoch that fill no whole step. SFT (data_impl=rollouts) chooses false, and trains on them
     # in a smaller step
     drop_last: true
-    columns: null # dataset column mapping, such as {messages: question, answer: solution}
+    columns: null # dataset column mapping, such as {question: title, answer: solution}
     # the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds them in the data
     labels: null
     label_set: null # written by megatron-rs train: the labels that it has found, with their column and counts
@@ -159,6 +159,9 @@ model: # keys that are not listed here come from the checkpoint's own config
     # true: SFT learns only the first entry of a list of reference answers; null: true if a reward is exact_match or
     # math
     accepted_answers: null
+    # true: accepted_answers also applies to a list of numbers, and to a list that is written as text; null: true if a
+    # reward has this option
+    several_answers: null
     # true: SFT learns a list of reference answers whole, as JSON, unless accepted_answers is true; null: true if a
     # reward is json_match
     whole_lists: null

@@ -103,6 +103,13 @@ def sections(section: type[Section], path: str = "") -> Iterator[tuple[str, type
                 yield from sections(kind, f"{path}.{name}".lstrip("."))
 
 
+def declared_types(section: type[Section]) -> Iterator[tuple[str, Any]]:
+    """Yield the dotted key and the type of every setting in a section, and in all sections within it."""
+    for path, kind in sections(section):
+        for name, field in kind.__pydantic_fields__.items():
+            yield f"{path}.{name}".lstrip("."), field.annotation
+
+
 def misspelt(keys: Iterable, known: Iterable[str], cutoff: float = 0.8) -> Iterator[tuple[str, str | None]]:
     """Each unknown key, with the known one that resembles it; None if there is none above the cutoff."""
     known = set(known)

@@ -9,13 +9,14 @@ from nemo_aligner.checkpoint.archive import KEY
 from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.configuration.continuing import checkpoint_to_resume, draft_of_script, resume
 from nemo_aligner.configuration.interpolations import resolve_interpolations
+from nemo_aligner.configuration.numbers import check_numbers
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.configuration.settings import RunSettings
 from nemo_aligner.configuration.shared_choices import for_script
 from nemo_aligner.configuration.typed_text import read_escapes
 from nemo_aligner.models.restore import load_checkpoint_model_config, override_model_config
 from nemo_aligner.optim.learning_rate import lower_rate_to_hold
-from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, WHOLE_LISTS, compares_json, reads_alternatives
+from nemo_aligner.rewards.sources import implied_list_settings
 
 
 @dataclass(frozen=True)
@@ -70,14 +71,14 @@ def resolve_in_place(cfg: DictConfig, has_archive: bool = True) -> RunSettings:
     model's config into `cfg` itself and goes on using `cfg`.
     """
     draft = draft_of_script(cfg)
+    check_numbers(draft)
     if checkpoint_to_resume(cfg) is None:
         draft.choose(for_script(draft))
     resume(draft)
     lower_rate_to_hold(cfg.model.optim)
     resolve_interpolations(cfg)
     read_escapes(cfg, "model.rs.sampling_params.end_strings")
-    if OmegaConf.select(cfg, ACCEPTED_ANSWERS) is None and reads_alternatives(cfg.model.rs):
-        OmegaConf.update(cfg, ACCEPTED_ANSWERS, True, force_add=True)
-    if OmegaConf.select(cfg, WHOLE_LISTS) is None and compares_json(cfg.model.rs):
-        OmegaConf.update(cfg, WHOLE_LISTS, True, force_add=True)
+    for key in implied_list_settings(cfg.model.rs):
+        if OmegaConf.select(cfg, key) is None:
+            OmegaConf.update(cfg, key, True, force_add=True)
     return check_rs_config(cfg, has_archive)

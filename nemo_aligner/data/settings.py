@@ -54,7 +54,7 @@ class DataSettings(OpenSection):
         "and trains on them in a smaller step",
     )
     columns: dict[str, str] | None = Field(
-        None, description="dataset column mapping, such as {messages: question, answer: solution}"
+        None, description="dataset column mapping, such as {question: title, answer: solution}"
     )
     labels: Any = Field(
         None,
@@ -113,6 +113,11 @@ class DataSettings(OpenSection):
         None,
         description="true: SFT learns only the first entry of a list of reference answers; null: true if a reward is "
         "exact_match or math",
+    )
+    several_answers: bool | None = Field(
+        None,
+        description="true: accepted_answers also applies to a list of numbers, and to a list that is written as text; "
+        "null: true if a reward has this option",
     )
     whole_lists: bool | None = Field(
         None,

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 
 from omegaconf import DictConfig
 
+from nemo_aligner.common.settings import value_at
 from nemo_aligner.data.labels import LabelSet
 from nemo_aligner.data.settings import saved_labels
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
@@ -14,8 +15,10 @@ from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.functions.signature import Signature
 from nemo_aligner.rewards.names import full_target, implied_kwargs, reward_names, short_name
 
-ACCEPTED_ANSWERS = "model.data.accepted_answers"  # unless it is given, it follows `reads_alternatives`
-WHOLE_LISTS = "model.data.whole_lists"  # unless it is given, it follows `compares_json`
+ACCEPTED_ANSWERS = "model.data.accepted_answers"
+SEVERAL_ANSWERS = "model.data.several_answers"
+WHOLE_LISTS = "model.data.whole_lists"
+LIST_SETTINGS = (ACCEPTED_ANSWERS, SEVERAL_ANSWERS, WHOLE_LISTS)  # unless they are given, they follow the rewards
 ONLY = "model.rs.reward"  # the section of a single reward
 
 
@@ -112,15 +115,15 @@ def with_environment_reward(sources: dict[str, RewardSource], weight: float) -> 
     return {**named, "environment": RewardSource("model.rs.environment", "", ENVIRONMENT_REWARD, weight=weight)}
 
 
-def reads_alternatives(rs: DictConfig) -> bool:
-    """Whether a reward of `model.rs` accepts any entry of a list of reference answers. `rs` need not be valid."""
-    return not _short_names(rs).isdisjoint(("exact_match", "math"))
-
-
-def compares_json(rs: DictConfig) -> bool:
-    """Return whether a reward of `model.rs` compares a response with its whole reference. `rs` need not be valid."""
-    return "json_match" in _short_names(rs)
-
-
-def _short_names(rs: DictConfig) -> set[str | None]:
-    return {short_name(str(each.get("target"))) for each in function_sections(rs).values() if each is not None}
+def implied_list_settings(rs: DictConfig) -> dict[str, str]:
+    """Return the `LIST_SETTINGS` that make SFT read a list as the rewards do, with reasons. `rs` need not be valid."""
+    implied = {}
+    for section in filter(None, function_sections(rs).values()):
+        name = short_name(str(section.get("target")))
+        several = value_at(section, "kwargs.several_answers")
+        if name == "json_match" or (name in ("exact_match", "math") and several is False):
+            implied[WHOLE_LISTS] = "the reward requires the whole list"
+        elif name in ("exact_match", "math"):
+            implied[ACCEPTED_ANSWERS] = "the reward accepts any entry of a list"
+            implied |= {SEVERAL_ANSWERS: "as for the reward"} if several else {}
+    return implied

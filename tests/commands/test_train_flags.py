@@ -247,3 +247,13 @@ def test_an_output_needs_the_final_archive(invoke, dry_run, tiny_nemo, setting):
     result = invoke("train", tiny_nemo, *DATA, "--output", "trained", setting)
     assert result.exit_code == 2 and f"not written with {setting.lstrip('+')};" in result.output
     dry_run(tiny_nemo, *DATA, setting)
+
+
+@pytest.mark.parametrize("text", ['model: {optim: {lr: "2e-5"}}', "trainer: {rs: {max_steps: '${oc.env:STEPS}'}}"])
+def test_a_number_as_text_is_refused_with_a_fix(invoke, tiny_nemo, monkeypatch, text):
+    monkeypatch.setenv("STEPS", "3")
+    command = "train", tiny_nemo, *DATA, "--config", "mine.yaml", "--dry-run"
+    Path("mine.yaml").write_text(text)
+    assert "must be a number, but is a text" in invoke(*command).output
+    Path("mine.yaml").write_text(text.replace('"', "").replace("${oc.env:STEPS}", "${oc.decode:${oc.env:STEPS}}"))
+    assert invoke(*command).exit_code == 0

@@ -28,8 +28,10 @@ from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_records import RecordForm, with_prompt
 from nemo_aligner.data.nlp.prompts import PromptFile
 from nemo_aligner.data.nlp.rollout_file import read_response
+from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import load_tokenizer
 from nemo_aligner.offline.scored_file import ResponseFile
+from nemo_aligner.run.template_check import check_chat_template
 from tests.support.commands import in_a_process
 from tests.support.files import read, write
 from tests.support.mock_endpoint import reply, server  # noqa: F401
@@ -272,7 +274,7 @@ def test_a_base_model_continues_the_column_prompt(tiny_hf):
         assert record["text"] == "one two" and "messages" not in record
 
 
-def test_a_prompt_in_an_unusual_template_is_not_wrapped_again(chat_model, log_lines):
+def test_a_prompt_in_an_unusual_template_is_not_wrapped_again(chat_model):
     own = load_tokenizer(chat_model)
     own.tokenizer.chat_template = "{% for m in messages %}U: {{ m.content }}\n{% endfor %}A:"
     write(
@@ -280,8 +282,7 @@ def test_a_prompt_in_an_unusual_template_is_not_wrapped_again(chat_model, log_li
     )
     dataset = dataset_of("table.jsonl", {}, own, "jsonl")
     texts = [dataset.record(row)["text"] for row in range(3)]
-    assert texts == ["U: one\nA: Well,", "U: U: is a letter\nA:", "U: U: two\nA:\nA:"]
-    assert len(log_lines) == 1 and "--columns '{text: NAME}'" in log_lines[0]
+    assert texts == ["U: one\nA: Well,", "U: U: is a letter\nA:", "U: two\nA:"]
 
 
 @pytest.mark.parametrize(
@@ -309,11 +310,26 @@ def test_a_file_that_looks_like_a_generated_dataset_gets_its_template_or_a_warni
     assert with_prompt(row, RecordForm((("messages", "promt"),)))["text"] == "Solve it" and "promt" in log_lines[0]
 
 
-def test_a_prompt_in_another_models_template_gets_a_warning(tokenizer, log_lines):
-    write("table.jsonl", [{"prompt": rendered("one")}, {"prompt": "[INST] one [/INST]"}])
-    dataset = dataset_of("table.jsonl", {}, tokenizer, "jsonl")
-    assert dataset.record(0)["text"] == rendered("one") and not log_lines
-    assert dataset.record(1)["text"] == "[INST] one [/INST]" and "another model's chat template" in log_lines[0]
+FOREIGN = "[INST] one [/INST]"
+
+
+@pytest.mark.parametrize(
+    ("row", "problem", "column"),
+    [
+        ({"text": FOREIGN}, "another model's chat template.*{text: text}", "text"),
+        ({"prompt": FOREIGN}, "another model's chat template.*{text: prompt}", "prompt"),
+        ({"prompt": user(FOREIGN)}, "another model's chat template.*COLUMN.0.content", "prompt.0.content"),
+        ({"chat": [*user("a"), {"role": "assistant", "content": "b"}, *user(FOREIGN)]}, "already", "chat.2.content"),
+    ],
+)
+def test_a_prompt_in_another_models_template_is_refused_with_a_fix(chat_model, row, problem, column):
+    write("table.jsonl", [{"prompt": rendered("one")}, row])
+    with pytest.raises(ConfigError, match=f"line 2.*{problem}"):
+        check_chat_template(chat_model, PromptFile("table.jsonl").to_render(), RecordForm())
+    write("table.jsonl", [row])
+    file = PromptFile("table.jsonl", form := RecordForm((("text", column),)))
+    check_chat_template(chat_model, file.to_render(), form)
+    assert file[0]["text"] == FOREIGN
 
 
 def test_a_question_about_the_templates_tokens_is_put_into_the_template(tokenizer):

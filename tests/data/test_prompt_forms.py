@@ -157,9 +157,10 @@ NESTED = {
 @pytest.mark.parametrize(
     ("columns", "found"),
     [
-        ({"messages": "q", "answer": "reward_model.ground_truth"}, {"messages": [Q], "answer": "a"}),
-        ({"messages": "q", "answer": "spans.0.text"}, {"messages": [Q], "answer": "b"}),
-        ({"messages": "q", "answer": "cell.x"}, {"messages": [Q], "answer": 1}),
+        ({"messages": "{q}", "answer": "reward_model.ground_truth"}, {"messages": [Q], "answer": "a"}),
+        ({"messages": "{q}", "answer": "spans.0.text"}, {"messages": [Q], "answer": "b"}),
+        ({"messages": "{q}", "answer": "cell.x"}, {"messages": [Q], "answer": 1}),
+        ({"messages": "q"}, {"messages": [{"role": "user", "content": "c\n\nq"}]}),
         ({"messages": "{context}\n\n{q}"}, {"messages": [{"role": "user", "content": "c\n\nq"}]}),
         ({"text": "Q: {q}\\n{{{reward_model.ground_truth}}}"}, {"text": "Q: q\n{a}"}),
     ],

@@ -1,6 +1,7 @@
 """Records are read as they were written, whatever the file's format."""
 
 import bz2
+import contextlib
 import csv
 import datetime
 import gzip
@@ -323,7 +324,7 @@ def test_ambiguous_tables_are_refused(write, content, message):
         (gzip.compress(b'{"text": "a"}\n[]\n', mtime=0), "a.jsonl.gz", "line 2: a list, not an object"),
         (in_zstd(LINES)[:-9], "a.jsonl.zst", "damaged ("),
         (in_zip(LINES, more=b""), "a.zip", "a zip archive of 2 files; unpack it"),
-        (LINES, "a.xlsx", "damaged, or protected by a password"),
+        (LINES, "a.xlsx", "damaged, protected by a password, or"),
     ],
     ids=range(5),
 )
@@ -341,28 +342,64 @@ def test_an_excel_sheet_is_read_like_a_csv_file(tmp_path):
     file = RecordFile(path)
     assert [[*row.values()] for row in file] == [["two\nlines", "42"], ["agent", "007"], ["NA", "2.5"], ["none", ""]]
     assert file.columns == ("question", "answer") and file.place(1).endswith("line 6")
-    book["Empty"].append(["notes"])
+    book["Empty"].append(["question"])
+    book["Empty"].append(["other"])
     book.save(path := tmp_path / "two.xlsx")
-    with pytest.raises(ConfigError, match="has 2 sheets with content"):
+    with pytest.raises(ConfigError, match=r"has the sheets .* as in .*two\.xlsx:Sheet"):
         RecordFile(path)
+    first, second = RecordFile(f"{path}:Sheet"), RecordFile(f"{path}:empty")
+    assert (len(first), list(second)) == (4, [{"question": "other"}]) and first.fingerprint != second.fingerprint
+    with pytest.raises(ConfigError, match="but not in 'Third'"):
+        RecordFile(f"{path}:Third")
+
+
+@pytest.mark.parametrize(
+    ("value", "number_format", "text"),
+    [
+        (1200, "#,##0", "1200"), (2.5, "0.00", "2.5"), (-3, "0_);[Red](0)", "-3"), ("007", "@", "007"),
+        (0.25, "0%", None), (1 / 3, "# ?/?", None), (1 / 3, "0.00", None), (501, "00000", None), (5, '"$"0', None),
+        (datetime.time(3, 30), "h:mm", None), (datetime.date(2026, 1, 3), "d-mmm", None),
+        ("#N/A", "General", None), ("=2+3", "General", None),
+    ],
+)  # fmt: skip
+def test_an_excel_cell_is_read_only_if_its_value_is_what_it_shows(tmp_path, value, number_format, text):
+    book = openpyxl.Workbook()
+    for row in (["question", "answer"], ["?", value], ["Total", "=SUM(B2:B2)"]):
+        book.active.append(row)
+    book.active["B2"].number_format = number_format
+    book.active["XFD100000"].number_format = "0%"
+    book.save(path := tmp_path / "cell.xlsx")
+    if text is not None:
+        assert list(RecordFile(path)) == [{"question": "?", "answer": text}]
+        return
+    with pytest.raises(ConfigError, match="cell B2, in the column 'answer'"):
+        RecordFile(path)
+
+
+@pytest.mark.parametrize("is_calculated", [True, False])
+def test_a_formula_that_gives_0_counts_only_in_a_calculated_workbook(tmp_path, is_calculated):
+    book = openpyxl.Workbook()
+    for row in (["question", "answer"], ["?", "=1-1"]):
+        book.active.append(row)
+    book.calculation.fullCalcOnLoad = None if is_calculated else True
+    book.save(tmp_path / "written.xlsx")
+    with zipfile.ZipFile(tmp_path / "written.xlsx") as written, zipfile.ZipFile(tmp_path / "zero.xlsx", "w") as copy:
+        for name in written.namelist():
+            copy.writestr(name, re.sub(rb"<v ?/>|<v></v>", b"<v>0</v>", written.read(name)))
+    with contextlib.nullcontext() if is_calculated else pytest.raises(ConfigError, match="without a saved result"):
+        assert RecordFile(tmp_path / "zero.xlsx")[0]["answer"] == "0"
 
 
 def test_excel_cells_are_read_as_they_show_and_hidden_sheets_are_left_out(tmp_path):
     book = openpyxl.Workbook()
-    book.active.append(["question", "date", "time", "number", "error"])
-    book.active.append(
-        ["a_x000D_\nb", datetime.date(2026, 1, 31), datetime.datetime(2026, 1, 31, 9), 1.1 * 3, "#DIV/0!"]
-    )
+    book.active.append(["question", "date", "time", "number"])
+    book.active.append(["a_x000D_\nb", datetime.date(2026, 1, 31), datetime.datetime(2026, 1, 31, 9), 1.1 * 3])
     lists = book.create_sheet("Lists")
     lists.append(["yes"])
     lists.sheet_state = "hidden"
     book.save(path := tmp_path / "cells.xlsx")
     (row,) = RecordFile(path)
-    assert [*row.values()] == ["a\r\nb", "2026-01-31", "2026-01-31 09:00:00", "3.3", "#DIV/0!"]
-    book.active["D2"] = "=2+3"
-    book.save(path := tmp_path / "formula.xlsx")
-    with pytest.raises(ConfigError, match="the formula in cell D2 has no saved value"):
-        RecordFile(path)
+    assert [*row.values()] == ["a\r\nb", "2026-01-31", "2026-01-31 09:00:00", "3.3"]
 
 
 def test_a_merged_excel_cell_belongs_to_each_of_its_rows(tmp_path):

@@ -10,6 +10,7 @@ from nemo_aligner.commands.resolver.other_names import pointer
 from nemo_aligner.common import migration
 from nemo_aligner.common.literal_text import escaped
 from nemo_aligner.common.log import log
+from nemo_aligner.common.secrets import hidden, is_hidden
 from nemo_aligner.common.settings import leaves, misspelt, plain, value_at
 from nemo_aligner.common.stored_files import FORMAT_KEY, SETTINGS_FORMAT
 from nemo_aligner.configuration.command_line import configuration, read_config_file
@@ -26,7 +27,7 @@ from nemo_aligner.configuration.flags import (
 )
 from nemo_aligner.errors import ConfigError, one_line
 from nemo_aligner.rewards.names import stored_target
-from nemo_aligner.rewards.sources import ACCEPTED_ANSWERS, WHOLE_LISTS
+from nemo_aligner.rewards.sources import LIST_SETTINGS
 
 _AUTOMATIC = "automatic"
 _AUTOMATIC_COMMENT = """
@@ -91,8 +92,8 @@ def _outdated_keys(content: dict, flags: Flags) -> Iterator[str]:
     if value_at(content, "model.data.data_prefix") and flags.given & {"prompts", "rollouts", "validation"}:
         yield from (*SPLIT, *_VALIDATION_SIZES)
     if flags.reward and _targets(content) not in (set(), set(map(stored_target, flags.reward))):
-        yield from ("model.rs.accept", *SAMPLING_PLAN, "model.rs.num_val_rollouts_per_prompt", ACCEPTED_ANSWERS)
-        yield from ("model.rs.reward.num_workers", "model.rs.reward.sees", "model.rs.reward.weight", WHOLE_LISTS)
+        yield from ("model.rs.accept", *SAMPLING_PLAN, "model.rs.num_val_rollouts_per_prompt", *LIST_SETTINGS)
+        yield from ("model.rs.reward.num_workers", "model.rs.reward.sees", "model.rs.reward.weight")
     if flags.given & {"lora", "lora_rank"} and value_at(content, "model.peft.peft_scheme") not in (None, "lora"):
         yield from ("model.peft.lora_tuning.target_modules", LR, RELATIVE_LR, "model.optim.name")
     if flags.temperature == 0 or flags.kl_penalty:
@@ -105,12 +106,14 @@ def _targets(content: dict) -> set[str]:
     return {stored_target(target) for reward in rewards if (target := value_at(reward, "target"))}
 
 
-def as_yaml(draft: Draft) -> str:
+def as_yaml(draft: Draft, hides_secrets: bool = False) -> str:
     """Return the text of a `--config` file with all settings of the run.
 
     The file also lists the values that were chosen automatically, and says in comments where each value comes from.
     """
     content, origins = plain(draft.values), sorted(draft.origins.items())
+    if hides_secrets:
+        content = hidden(content)
     entries = [_entry(content, key) for key, (origin, _) in origins if origin == Origin.AUTOMATIC]
     explained = [
         f"#   {one_line(key)}: {_IN_WORDS[origin]}{f' ({reason})' if reason else ''}\n"
@@ -158,6 +161,8 @@ def read_file(path: Path, defaults: DictConfig, keeps_automatic: bool = False) -
     """
     content = read_config_file(path)
     migration.upgrade_config(content, path)
+    for key in (key for key, value in leaves(content) if is_hidden(value)):
+        raise ConfigError(f"{path}: {key} is only a digest, because it can hold a secret; write its value there")
     environment = value_at(content, "model.rs.environment")
     if isinstance(environment, dict) and "reward_weight" in environment and _AUTOMATIC not in content:
         environment.setdefault("add_reward", True)  # as with the flag; only a run's own file lists every weight

@@ -39,6 +39,7 @@ from nemo_aligner.common.settings import leaves, value_at
 from nemo_aligner.configuration.command_line import configuration, read_config_file
 from nemo_aligner.configuration.draft import Choice, Draft, Origin
 from nemo_aligner.configuration.flags import BUDGET, DECLARED, MAX_EPOCHS, MAX_STEPS, Flags, spelled
+from nemo_aligner.configuration.numbers import check_numbers
 from nemo_aligner.configuration.typed_text import with_escapes_read
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.prompts import write_empty_prompts
@@ -48,14 +49,7 @@ from nemo_aligner.errors import ConfigError
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.functions.reasoning_view import UNDECIDED
 from nemo_aligner.rewards.names import is_majority_vote, reward_names, stored_target
-from nemo_aligner.rewards.sources import (
-    ACCEPTED_ANSWERS,
-    ONLY,
-    WHOLE_LISTS,
-    compares_json,
-    function_sections,
-    reads_alternatives,
-)
+from nemo_aligner.rewards.sources import ONLY, function_sections, implied_list_settings
 from nemo_aligner.run.loading.options import BASE_MODEL, CHAT_TEMPLATE, EXPERT_LORA_LAYOUT, ModelOptions
 from nemo_aligner.run.storage.run_folder import earlier_settings, generated_prompts
 
@@ -138,6 +132,7 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     request = TrainRequest(draft, model, _data(flags, of_file, draft), folder, earlier_settings(folder))
     has_validated_by_loss = value_at(of_file, "model.data.validation_impl") == "rollouts"
     _apply_file(draft, of_file, flags, typed)
+    check_numbers(draft)
     if "run" in flags.given:
         draft.overwrite(_FOLDER, str(folder), Origin.COMMAND_LINE, "--run")
     elif draft[_FOLDER] != str(folder) or not draft.is_given(_FOLDER):
@@ -157,10 +152,9 @@ def train_request(model: str, flags: Flags, overrides: Sequence[str], folder: Pa
     except UnsupportedValueType as error:
         raise ConfigError(f"--kwargs: a run cannot store the value of {error.key}, such as a date; quote it") from None
     _keep_reward_rules(request)
-    if draft[ACCEPTED_ANSWERS] is None and reads_alternatives(draft.values.model.rs):
-        draft.overwrite(ACCEPTED_ANSWERS, True, Origin.DERIVED, "the reward accepts any entry of a list")
-    if draft[WHOLE_LISTS] is None and compares_json(draft.values.model.rs):
-        draft.overwrite(WHOLE_LISTS, True, Origin.DERIVED, "the reward requires the whole list")
+    for key, reason in implied_list_settings(draft.values.model.rs).items():
+        if draft[key] is None:
+            draft.overwrite(key, True, Origin.DERIVED, reason)
     _choose_response_format(request)
     model_settings = draft.settings.model
     if request.data.validation and model_settings.data.data_impl == "rollouts":

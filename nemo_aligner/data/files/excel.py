@@ -1,56 +1,95 @@
 """Reads an Excel workbook as a table of texts, by the same rules as a CSV file."""
 
-import datetime
+import re
+import shlex
 import warnings
 import zipfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 from nemo_aligner.data.files.csv_rows import num_above_header
 from nemo_aligner.data.files.csv_tables import table_of
+from nemo_aligner.data.files.excel_cells import problem_of, text_of
 from nemo_aligner.data.files.tables import TableRecords
 from nemo_aligner.data.files.unpacking import Content
 
+_UNCALCULATED = re.compile(rb'fullCalcOnLoad="(1|true)"')
 
-def read_excel(content: Content) -> TableRecords:
-    """Return the records of a workbook's only visible sheet with content. A formula gives its saved value.
+
+def read_excel(content: Content, name: str | None) -> TableRecords:
+    """Return the records of the sheet `name`, or of the only visible sheet with content.
 
     Raises:
         ValueError: with the problem and its fix.
     """
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of styles that openpyxl drops
-            sheets = {name: (rows, merged) for name, rows, merged in _visible_sheets(content) if any(map(any, rows))}
-    except (zipfile.BadZipFile, KeyError, OSError, SyntaxError) as error:
-        raise ValueError(f"damaged, or protected by a password ({error}); save it again, or as CSV UTF-8") from None
-    if len(sheets) != 1:
-        raise ValueError(f"has {len(sheets)} sheets with content {[*sheets]}; save the one that you mean by itself")
-    ((sheet, merged),) = sheets.values()
-    width = max(place + 1 for cells in sheet for place, cell in enumerate(cells) if cell)
+    values, formulas, is_uncalculated = _opened(content)
+    sheet = _chosen(formulas, name, content.path)
+    last_row, last_column = map(max, zip(*_filled_places(sheet), strict=True))
+    cells = list(values[sheet.title].iter_rows(max_row=last_row, max_col=last_column))
+    texts = [[text_of(cell) for cell in row] for row in cells]
+    width = max((place + 1 for row in texts for place, text in enumerate(row) if text), default=0)
     rows, empty_rows = [], []
-    for number, cells in enumerate(sheet, 1):
-        if any(map(str.strip, cells)):
-            rows.append((number, [*cells, *[""] * width][:width]))
+    for number, row in enumerate(texts, 1):
+        if any(map(str.strip, row)):
+            rows.append((number, row[:width]))
         else:
             empty_rows.append(number)
-    num_above = num_above_header([cells for _, cells in rows])
-    _fill_merged_cells(dict(rows[num_above + 1 :]), merged)
-    return table_of(content, iter(rows), num_above, empty_rows)
+    num_above = num_above_header([row for _, row in rows])
+    _fill_merged_cells(dict(rows[num_above + 1 :]), sheet.merged_cells.ranges)
+    table = table_of(content, iter(rows), num_above, empty_rows)
+    if len(table):
+        line, header = rows[num_above]
+        last_line = table.line(len(table) - 1)
+        end = last_line if last_line < rows[-1][0] else len(cells)  # a row of totals is not read
+        _check_cells(cells[line:end], header, sheet, is_uncalculated)
+    return table
 
 
-def _visible_sheets(content: Content) -> Iterator[tuple[str, list[list[str]], Iterable[Any]]]:
-    """Yield the name of each visible sheet, the texts of its cells by row, and the ranges of its merged cells."""
+def _opened(content: Content) -> tuple[Any, Any, bool]:
+    """Return the workbook with its saved results, then with its formulas, and whether it asks to be calculated."""
     import openpyxl  # here, because it takes longer than reading most files
 
-    with content.open() as first, content.open() as second:
-        values = openpyxl.load_workbook(first, read_only=True, data_only=True)
-        whole = openpyxl.load_workbook(second)  # only this mode has the formulas and the merged cells
-        for sheet in values.worksheets:
-            if sheet.sheet_state == "visible":
-                sheet.reset_dimensions()  # some programs store wrong ones
-                rows = [[_text(cell, whole[sheet.title]) for cell in cells] for cells in sheet.rows]
-                yield sheet.title, rows, whole[sheet.title].merged_cells.ranges
+    try:
+        with warnings.catch_warnings(), content.open() as file:
+            warnings.simplefilter("ignore")  # of styles that openpyxl drops
+            values = openpyxl.load_workbook(file, data_only=True)
+            formulas = openpyxl.load_workbook(file)
+            settings = zipfile.ZipFile(file).read("xl/workbook.xml")  # openpyxl takes a missing attribute for true
+            return values, formulas, _UNCALCULATED.search(settings) is not None
+    except (zipfile.BadZipFile, LookupError, OSError, SyntaxError, TypeError, ValueError) as error:
+        raise ValueError(
+            f"damaged, protected by a password, or with invalid styles ({error}); save it again, or as CSV UTF-8"
+        ) from None
+
+
+def _filled_places(sheet: Any) -> list[tuple[int, int]]:
+    """Return the row and column of each cell with content. Iterating would create all up to the last formatted one."""
+    return [place for place, cell in sheet._cells.items() if cell.value not in (None, "")]
+
+
+def _chosen(book: Any, name: str | None, path: str) -> Any:
+    filled = [sheet for sheet in book.worksheets if _filled_places(sheet)]
+    if name is None:
+        found = [sheet for sheet in filled if sheet.sheet_state == "visible"]
+    else:
+        found = [sheet for sheet in filled if sheet.title.casefold() == name.casefold()]
+    if len(found) == 1:
+        return found[0]
+    if not filled:
+        raise ValueError("has no sheet with content; give another file")
+    names = [sheet.title for sheet in found or filled]
+    problem = f"has the sheets {names}" if name is None else f"has content in the sheets {names}, but not in {name!r}"
+    raise ValueError(f"{problem}; name one after the file, as in {shlex.quote(f'{path}:{names[0]}')}")
+
+
+def _check_cells(rows: Iterable[Any], header: list[str], formulas: Any, is_uncalculated: bool) -> None:
+    """Raise ValueError, with its column, for the first data cell whose text would not be what the user meant."""
+    for row in rows:
+        for cell in row:
+            is_formula = formulas.cell(cell.row, cell.column).data_type == "f"
+            if problem := problem_of(cell, is_formula, is_uncalculated):
+                column = "".join(header[cell.column - 1 : cell.column])
+                raise ValueError(f"cell {cell.coordinate}, in the column {column!r}, {problem}")
 
 
 def _fill_merged_cells(rows: dict[int, list[str]], ranges: Iterable[Any]) -> None:
@@ -59,21 +98,3 @@ def _fill_merged_cells(rows: dict[int, list[str]], ranges: Iterable[Any]) -> Non
         column = slice(merged.min_col - 1, merged.min_col)
         for number in rows.keys() & range(merged.min_row, merged.max_row + 1) if merged.min_row in rows else ():
             rows[number][column] = rows[merged.min_row][column]
-
-
-def _text(cell: Any, with_formulas: Any) -> str:
-    from openpyxl.utils.escape import unescape
-
-    value = cell.value
-    # A formula's empty result has the type "str", and a cell that the file leaves out has no coordinate.
-    is_blank = value is None and cell.data_type == "n" and hasattr(cell, "coordinate")
-    if is_blank and with_formulas[cell.coordinate].data_type == "f":
-        raise ValueError(
-            f"the formula in cell {cell.coordinate} has no saved value; open and save the file in a spreadsheet "
-            "program, or write that cell as text"
-        )
-    if isinstance(value, datetime.datetime) and value.time() == datetime.time():
-        value = value.date()
-    elif isinstance(value, float):
-        value = f"{value:.15g}"  # the digits that Excel keeps
-    return "" if value is None else unescape(str(value))

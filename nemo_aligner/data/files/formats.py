@@ -10,7 +10,7 @@ EXCEL = ".xlsx"
 _TABLES = (".csv", ".tsv", ".tab")
 
 
-def open_records(path: str, encoding: str | None, delimiter: str | None):
+def open_records(path: str, encoding: str | None, delimiter: str | None, sheet: str | None = None):
     """The records of a file: `JsonLines` or `TableRecords`. Raises ValueError with the problem and its fix."""
     content = unpack(path)
     head = content.head()
@@ -23,7 +23,7 @@ def open_records(path: str, encoding: str | None, delimiter: str | None):
     if content.name.lower().endswith(EXCEL):
         from nemo_aligner.data.files.excel import read_excel  # here, because it imports pandas
 
-        return read_excel(content)
+        return read_excel(content, sheet)
     content = in_utf8(content, encoding)
     is_json = content.head().removeprefix(b"\xef\xbb\xbf").lstrip()[:1] in (b"{", b"[")
     if not is_json and (delimiter or content.name.lower().endswith(_TABLES)):

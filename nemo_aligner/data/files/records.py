@@ -9,7 +9,7 @@ from itertools import accumulate, groupby, tee
 from nemo_aligner.common.migration import sampled_fingerprint
 from nemo_aligner.common.terminal import counting
 from nemo_aligner.data.files.formats import open_records
-from nemo_aligner.data.files.sources import find_files
+from nemo_aligner.data.files.sources import file_and_sheet, find_files
 from nemo_aligner.data.files.versions import FileVersion, status
 from nemo_aligner.errors import ConfigError
 
@@ -36,7 +36,8 @@ class RecordFile(Sequence):
 
     def __init__(self, source: str, encoding: str | None = None, delimiter: str | None = None):
         self.source, self._names = str(source), None
-        self._version = tuple((path, status(path)) for path in find_files(self.source)), encoding, delimiter
+        _, sheet = file_and_sheet(self.source)
+        self._version = tuple((path, status(path)) for path in find_files(self.source)), encoding, delimiter, sheet
         self._files = _open_files(*self._version)
         self._ends = list(accumulate(len(records) for _, records in self._files))
         self._num_kept_before: tuple[int, ...] = ()  # for each row that `labelled` has left out
@@ -160,12 +161,12 @@ class RecordFile(Sequence):
 
 
 @lru_cache(maxsize=16)  # a run opens each file several times
-def _open_files(files: tuple, encoding: str | None, delimiter: str | None) -> list:
+def _open_files(files: tuple, encoding: str | None, delimiter: str | None, sheet: str | None) -> list:
     """A `FileVersion` and the records of each file, given with its `status`."""
     opened = []
     for path, _ in files:
         try:
-            opened.append((FileVersion(path), open_records(path, encoding, delimiter)))
+            opened.append((FileVersion(path, sheet), open_records(path, encoding, delimiter, sheet)))
         except ValueError as error:
             raise ConfigError(f"{path}{', ' if str(error).startswith('line ') else ': '}{error}") from None
         except OSError as error:

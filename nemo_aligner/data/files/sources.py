@@ -13,8 +13,15 @@ from nemo_aligner.errors import ConfigError
 _ENDINGS = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".tab", ".parquet", ".arrow")
 
 
+def file_and_sheet(source: str) -> tuple[str, str | None]:
+    """Split `BOOK.xlsx:SHEET` into the workbook and the sheet's name, which has no colon. Others have no sheet."""
+    book, _, sheet = source.rpartition(":")
+    return (book, sheet) if book.lower().endswith(EXCEL) and not os.path.exists(source) else (source, None)
+
+
 def find_files(source: str) -> list[str]:
     """Their paths, in the order of their names, numbers in these by value."""
+    source, _ = file_and_sheet(source)
     if os.path.isfile(source):
         return [source]
     if os.path.isdir(source):
@@ -34,6 +41,7 @@ def find_files(source: str) -> list[str]:
 
 def is_data_file(path: str) -> bool:
     """Whether it is a file that has records, by its name."""
+    path, _ = file_and_sheet(path)
     return os.path.isfile(path) and (_is_data(path) or path.lower().endswith(EXCEL))
 
 

@@ -87,8 +87,12 @@ class TableRecords:
         """Return how many empty rows of the user's file were skipped before this one."""
         return 0 if self._numbers is None else bisect_right(self._empty_rows, self._numbers[row])
 
+    def line(self, row: int) -> int:
+        """Return the line of the user's file from which a row was made, counted from 1."""
+        return row + 1 if self._numbers is None else int(self._numbers[row])
+
     def place(self, row: int) -> str:
-        return f"row {row + 1}" if self._numbers is None else f"line {self._numbers[row]}"
+        return f"{'row' if self._numbers is None else 'line'} {self.line(row)}"
 
 
 class ParquetBlocks:

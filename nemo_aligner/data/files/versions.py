@@ -15,15 +15,16 @@ class FileVersion:
         checksum: the CRC-32 of the whole file
     """
 
-    def __init__(self, path: str):
+    def __init__(self, path: str, sheet: str | None = None):
         self.path = path
+        self._sheet = sheet or ""
         with open(path, "rb") as file:
             self.status, self.checksum = status(file.fileno()), _checksum(file)
 
     @property
     def fingerprint(self) -> list[int]:
-        """Return the size and the checksum, which tell a later process whether the file has changed."""
-        return [self.status[0], self.checksum]
+        """Return the size and the checksum, which tell a later process whether the file or its sheet is another."""
+        return [self.status[0], zlib.crc32(self._sheet.casefold().encode(), self.checksum)]
 
     def check(self) -> None:
         """Raises ConfigError if the file has changed. One that was touched, or replaced by an equal copy, has not."""

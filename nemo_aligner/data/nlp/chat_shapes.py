@@ -1,5 +1,7 @@
 """Selects the rows of a file that are tried with the chat template before a model loads."""
 
+from nemo_aligner.data.nlp.prompt_forms import opening_token
+
 _NUM_FIRST = 1000  # rows that are all tried
 
 
@@ -24,6 +26,10 @@ class ChatShapes:
         reasoning.
         """
         if "messages" not in record:
+            token = (opening_token(record.get("text", "")),)
+            if any(token) and token not in self._seen:  # it may be that of another model's template
+                self._seen.add(token)
+                self.rows.append(row)
             return
         messages = tuple(
             (each["role"], bool(each["content"]), len(each.get("tool_calls") or ())) for each in record["messages"]

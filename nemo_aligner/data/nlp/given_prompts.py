@@ -7,7 +7,7 @@ from nemo_aligner.data.files.in_memory import listed, rows_of
 from nemo_aligner.data.nlp.columns import names_in
 from nemo_aligner.data.nlp.prompt_forms import has_prompt, lack_of_prompt
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm, with_prompt
-from nemo_aligner.data.nlp.prompt_tokens import has_chat_template, with_text
+from nemo_aligner.data.nlp.prompt_tokens import check_own_template, has_chat_template, with_text
 from nemo_aligner.data.rollout import Rollout
 from nemo_aligner.errors import ConfigError
 
@@ -71,4 +71,5 @@ def _record(prompt, tokenizer, form: RecordForm) -> dict:
     else:
         may_be_empty = has_prompt(prompt) or not prompt or "environment" in prompt
         record = with_prompt(prompt, replace(form, allow_empty_prompts=may_be_empty))
+    check_own_template(record, tokenizer, form)
     return with_text(record, tokenizer)

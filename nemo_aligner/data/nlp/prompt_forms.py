@@ -115,9 +115,11 @@ def opening_token(text: str) -> str | None:
 
 
 def without_second_template(reading: Reading, record: dict, marks: AnswerMarks | None = None) -> Reading:
-    """A question that is a whole chat in some model's template, as the raw text that it is."""
+    """Return a question, or a chat's only message, as raw text if it is a whole chat in some model's template."""
     for column in () if isinstance(reading.prompt, str) else reading.columns:
-        if isinstance(text := record.get(column), str) and opening_token(text):
+        is_only_message = len(reading.prompt) == 1 and not isinstance(record.get(column), str)
+        text = reading.prompt[0]["content"] if is_only_message else record.get(column)
+        if isinstance(text, str) and opening_token(text):
             return _without_end(replace(reading, prompt=text, columns=(column,)), marks)
     return reading
 
@@ -188,11 +190,9 @@ def lack_of_prompt(record: dict) -> str:
     example = (
         next(nested, None) or longest_text(candidates) or longest_text(record) or (names[0] if names else "question")
     )
-    # A question is joined with its context, which a chat is not.
-    key = "question" if _column(record, _BEFORE) and isinstance(record.get(example), str) else "messages"
     return (
         f"no prompt among the keys {names}; name the column of the question or chat, as in "
-        f"--columns '{{{key}: {example}}}', or use `text` in place of `{key}` for raw text without a chat "
+        f"--columns '{{messages: {example}}}', or use `text` in place of `messages` for raw text without a chat "
         "template (in a config, the key is model.data.columns)"
     )
 
@@ -236,12 +236,20 @@ def answer_text(message: dict) -> str:
     return message["content"] or (json.dumps(calls, ensure_ascii=False, default=str) if calls else "")
 
 
-def with_its_options(reading: Reading, record: dict, first_choice: int | None) -> Reading:
-    """Return the reading of a question that is a text under `messages`, with the options that the row has for it."""
+def with_its_parts(reading: Reading, record: dict, first_choice: int | None, mapped: str | None) -> Reading:
+    """Return the reading of a question that is a text under `messages`, with the options that the row has for it.
+
+    A question that `--columns` has taken from the column `mapped` also gets its context and its input.
+    """
     question = record.get("messages")
     if reading.columns != ("messages",) or not isinstance(question, str) or is_chat_in_json(question):
         return reading
     known = _with_nested_question({key: value for key, value in record.items() if value is not None})
+    if mapped is not None:
+        lacking = {key: value for key, value in known.items() if not (isinstance(value, str) and value in question)}
+        question, parts = _joined({**lacking, mapped: question}, mapped)
+        used = ("messages", *(part for part in parts if part != mapped))
+        reading = replace(reading, prompt=as_chat(question), columns=used)
     try:
         options, columns = options_of(known)
         right = right_option(known, options, columns, first_choice) if options else None
@@ -249,25 +257,31 @@ def with_its_options(reading: Reading, record: dict, first_choice: int | None) -
         return reading
     chat = as_chat(with_options(question, options)) if options else reading.prompt
     answer, column = right or (reading.answer, reading.answer_column)
-    return replace(reading, prompt=chat, columns=("messages", *columns), answer=answer, answer_column=column)
+    return replace(reading, prompt=chat, columns=(*reading.columns, *columns), answer=answer, answer_column=column)
 
 
-def _of_question(known: dict, question: str, first_choice: int | None) -> Reading:
+def _joined(known: dict, question: str) -> tuple[str, list[str]]:
+    """Return the text of the column `question` with its context and its input, and the columns that make it."""
+    alone = f"'{{messages: \"{{{question}}}\"}}'"
     others = {key: value for key, value in known.items() if key != question}
     topic, given = _column(others, _BEFORE), _column(others, _BEHIND)
     if topic is None and (body := _column(others, ("body",))) and isinstance(known[body], str):
         raise ValueError(
             f'"{body}" may or may not belong to the prompt; to put it before the question, as SVAMP needs, give '
-            f"--columns '{{context: {body}}}', and to leave it out, '{{messages: {question}}}'"
+            f"--columns '{{context: {body}}}', and to leave it out, {alone}"
         )
     is_input = question.lower() in ("instruction", "definition") and str(topic).lower() == "context"
     for column in (each for each in (topic, given) if each and not isinstance(known[each], str)):
         raise ValueError(
             f'the "{column}" to the "{question}" is a {type(known[column]).__name__}; name the question alone with '
-            f"--columns '{{messages: {question}}}', or join texts: '{{messages: \"{{...}} {{{question}}}\"}}'"
+            f"--columns {alone}, or join texts: '{{messages: \"{{...}} {{{question}}}\"}}'"
         )
     columns = [each for each in ([question, given, topic] if is_input else [topic, question, given]) if each]
-    text = "\n\n".join(dict.fromkeys(known[column] for column in columns if known[column].strip()))
+    return "\n\n".join(dict.fromkeys(known[column] for column in columns if known[column].strip())), columns
+
+
+def _of_question(known: dict, question: str, first_choice: int | None) -> Reading:
+    text, columns = _joined(known, question)
     options, option_columns = options_of(known)
     right = right_option(known, options, option_columns, first_choice) if options else None
     answer, column = right or _first(known, _ANSWERS + RESPONSES + _SOLUTIONS)

@@ -35,7 +35,7 @@ from nemo_aligner.data.nlp.prompt_forms import (
     has_prompt,
     is_prompt,
     read_form,
-    with_its_options,
+    with_its_parts,
     without_second_template,
 )
 from nemo_aligner.data.nlp.template_columns import mapped_variables
@@ -61,8 +61,8 @@ class RecordForm:
         system_prompt: begins chats that have no system message; `model.data.system_prompt`.
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: a system prompt that was added to the chats earlier, and that `system_prompt` replaces.
-        system_column, allow_empty_prompts, assistant_turns, every_turn, accepted_answers, whole_lists: see
-            `DataSettings`.
+        system_column, allow_empty_prompts, assistant_turns, every_turn, accepted_answers, several_answers,
+            whole_lists: see `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: whether records keep the original columns of their rows under `ORIGINAL`. All commands set it.
         target_labels: the label set, if SFT learns its names.
@@ -85,6 +85,7 @@ class RecordForm:
     keeps_originals: bool = field(default=False, repr=False)
     chat_template_kwargs: str = field(default="", repr=False)
     accepted_answers: bool = field(default=False, repr=False)
+    several_answers: bool = field(default=False, repr=False)
     target_labels: LabelSet | None = field(default=None, repr=False)
     response_format: str = field(default="", repr=False)
     labelled_column: str | None = field(default=None, repr=False)
@@ -147,6 +148,7 @@ class RecordForm:
             keeps_originals=True,
             chat_template_kwargs=checked_defaults(_plain(settings.chat_template_kwargs)),
             accepted_answers=bool(settings.accepted_answers),
+            several_answers=bool(settings.several_answers),
             whole_lists=bool(settings.whole_lists) and not settings.accepted_answers,
             target_labels=saved_labels(data) if settings.sft_on_labels else None,
             response_format=saved_schema(data),
@@ -326,8 +328,9 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         is_text = "text" in record and any(key == "text" for key, _ in form.columns)
         marks, first = form.answer_marks, form.first_choice
         reading = as_it_is(record, marks) if is_text else read_form(record, marks, first)
-        if "{" not in dict(form.columns).get("messages", ""):  # a template is the whole message
-            reading = with_its_options(reading, record, first)
+        mapped = dict(form.columns).get("messages")
+        if "{" not in (mapped or ""):  # a template is the whole message
+            reading = with_its_parts(reading, record, first, mapped)
         reading = without_second_template(reading, record, form.answer_marks)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
     except RecursionError:

@@ -8,13 +8,13 @@ from sentencepiece import SentencePieceProcessor
 from transformers import PreTrainedTokenizerBase
 
 from nemo_aligner.common.device import current_device
-from nemo_aligner.common.log import warn_once
 from nemo_aligner.data.chat.messages import tools_of
 from nemo_aligner.data.chat.template import has_chat_template, template_of
 from nemo_aligner.data.chat.tokens import decode, encode
+from nemo_aligner.data.nlp.columns import columns_flag
 from nemo_aligner.data.nlp.original_columns import user_columns
 from nemo_aligner.data.nlp.prompt_forms import opening_token
-from nemo_aligner.data.nlp.prompt_records import check_raw_text
+from nemo_aligner.data.nlp.prompt_records import RecordForm, check_raw_text
 from nemo_aligner.data.nlp.template_columns import check_columns_are_passed
 from nemo_aligner.errors import ConfigError
 
@@ -47,13 +47,20 @@ def with_text(record: dict, tokenizer: Any) -> dict:
         return with_known_text(record, last["content"])
     if "messages" not in record:
         _check_has_no_answer(record["text"], tokenizer)
-    token = None if "messages" in record else opening_token(record["text"])
-    if token and has_chat_template(tokenizer) and not template_of(tokenizer).writes(token):
-        warn_once(
-            f"prompts that begin with {token} seem to be in another model's chat template, and are used as they "
-            "are; give them as lists of messages to have this model's template"
-        )
     return with_known_text(record, text_of_record(record, tokenizer))
+
+
+def check_own_template(record: dict, tokenizer: Any, form: RecordForm) -> None:
+    """Raise ConfigError if a prompt's record has raw text in another model's chat template, unless `form` maps it."""
+    token = None if "messages" in record or "text" in dict(form.columns) else opening_token(record["text"])
+    if token is None or not has_chat_template(tokenizer) or template_of(tokenizer).writes(token):
+        return
+    columns = (name for name, value in user_columns(record).items() if name != "text" and value == record["text"])
+    raise ConfigError(
+        f"the prompt begins with {token}, so it is in another model's chat template; give the chat as a list of plain "
+        f"messages, or to keep that markup, pass {columns_flag(form.columns, text=next(columns, 'text'))} (for the "
+        "only message of a chat, name COLUMN.0.content)"
+    )
 
 
 def _check_has_no_answer(text: str, tokenizer: Any) -> None:
@@ -72,20 +79,21 @@ def with_known_text(record: dict, text: str) -> dict:
 
 
 def is_whole_prompt(record: dict, tokenizer: Any) -> bool:
-    """Return whether the last message of a record's chat reaches the model as raw text; see `with_text`."""
+    """Return whether the last message of a record's chat reaches the model as raw text; see `with_text`.
+
+    Raises ConfigError if it is rendered already, but follows other turns, or is in another model's template.
+    """
     *before, last = record["messages"]
     is_question = all(message["role"] == "system" for message in before)
     if not has_chat_template(tokenizer):
         return is_question and isinstance(record.get("prompt"), str) and record["prompt"] in last["content"]
-    if not template_of(tokenizer).has_rendered(last["content"]):
-        return False
-    if is_question and last["content"] in (each for each in user_columns(record).values() if isinstance(each, str)):
-        return True
-    warn_once(
-        "a message is in the model's chat template already, and is put into it again; to use a column as it is, pass "
-        "--columns '{text: NAME}'"
-    )
-    return False
+    is_own = template_of(tokenizer).has_rendered(last["content"])
+    if (is_own and not is_question) or (not is_own and opening_token(last["content"])):
+        raise ConfigError(
+            "the last message is in a chat template already, and would be put into the model's; remove that markup, "
+            "or to use the message alone as it is, pass --columns '{text: COLUMN.N.content}' with its index as N"
+        )
+    return is_own
 
 
 def text_of_record(record: dict, tokenizer) -> str:

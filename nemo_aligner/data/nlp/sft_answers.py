@@ -16,7 +16,14 @@ from nemo_aligner.data.nlp.prompt_forms import RESPONSES, Reading, answer_text, 
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.data.nlp.reference_calls import reference_calls, without_null_arguments
 from nemo_aligner.data.nlp.response_columns import reasoning_in, unwrap
-from nemo_aligner.data.nlp.structured_values import as_json, is_data, is_messages, may_be_message, may_be_samples
+from nemo_aligner.data.nlp.structured_values import (
+    as_json,
+    is_data,
+    is_list_of_numbers,
+    is_messages,
+    may_be_message,
+    may_be_samples,
+)
 from nemo_aligner.data.nlp.tool_datasets import without_hermes_markup
 from nemo_aligner.errors import one_line
 
@@ -108,7 +115,11 @@ def chosen_target(value: object, column: str, form: RecordForm) -> str:
     is_response = column.lower() in RESPONSES
     if may_be_message(value):
         part, entries = "content", []
-    elif (is_response and not may_be_samples(value)) or (not is_response and form.whole_lists):
+    elif (
+        (is_response and not may_be_samples(value))
+        or (not is_response and form.whole_lists)
+        or (form.accepted_answers and not form.several_answers and is_list_of_numbers(value))
+    ):
         return as_json(value)
     elif isinstance(value, list) and value and not any(isinstance(x, (list, dict)) for x in value):
         part, entries = "0", value
@@ -144,8 +155,9 @@ def _text(value: object, column: str, form: RecordForm) -> tuple[object, dict]:
     The dict has the finish reason and reasoning of an API reply, and is otherwise empty. A value that holds no text,
     such as None, is returned as it is. Raises ValueError for an ambiguous list or object.
     """
-    if form.accepted_answers and isinstance(value, str) and column.lower() not in (*RESPONSES, ""):
-        value = listed if may_be_samples(listed := literal(value) if value.startswith("[") else None) else value  # CSV
+    if form.several_answers and isinstance(value, str) and column.lower() not in (*RESPONSES, ""):
+        listed = literal(value) if value.startswith("[") else None  # as in a CSV file
+        value = listed if may_be_samples(listed) or is_list_of_numbers(listed) else value
     if not is_data(value):
         text, of_reply = unwrap(value)
         if isinstance(value, (list, dict)) and not isinstance(text, str):

@@ -81,3 +81,12 @@ def _is_choice(value: object, reply: Mapping) -> bool:
 def _keys(value: Mapping) -> set[str]:
     """Return the keys whose values are not None. A table has nulls for the keys that only other rows have."""
     return {key for key in value if value[key] is not None}
+
+
+def is_list_of_numbers(value: object) -> bool:
+    """Return whether a value is a vector of at least two numbers, or a list of lists of numbers."""
+    if not isinstance(value, list) or not value:
+        return False
+    if all(isinstance(row, list) and row for row in value):
+        return all(type(each) in (int, float) for row in value for each in row)
+    return len(value) > 1 and all(type(each) in (int, float) for each in value)

@@ -112,6 +112,11 @@ def stated_answers(said: str, is_answer: Callable[[str], object] = bool) -> list
         final = _final(marked, said)
         parts = [plain(part.text) for each in final for part in [*_in_words(each.text)][-1:] or [each]]
         return [*_reservation(said[marked[-1].end :], is_answer), *parts]
+    return answers_in_words(said, is_answer)
+
+
+def answers_in_words(said: str, is_answer: Callable[[str], object]) -> list[str]:
+    """Return what a response states with words such as "the answer is", whatever its boxes and tags hold."""
     said = _fields_as_lines(said[-_END:])
     for words in (_IN_WORDS, _CHOICE_IN_WORDS):
         if found := [statement for statement in _in_words(said, words) if is_answer(statement.text)]:

@@ -12,6 +12,7 @@ from nemo_aligner.rewards.extraction.fences import code_blocks
 
 FUTURE_IMPORT = re.compile(r"^from __future__ import .*$", re.MULTILINE)  # only valid at the start of a module
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom, ast.Assign)
+_IMPORT = re.compile(r"^(?:from \S+ )?import .+", re.MULTILINE)
 _INDENTED = re.compile(r"[\r\n]*[ \t]+\S")
 _FENCE = re.compile(r"```[\w+.-]*[ \t]*(?:\r?\n|\Z)")
 _TOP_LEVEL = re.compile(r"^(?=[^\s#])", re.MULTILINE)
@@ -127,7 +128,7 @@ def with_earlier_names(code: str, earlier_blocks: Sequence[str]) -> str:
             lines = [ast.unparse(statement)]
         elif isinstance(statement, (ast.Assign, ast.AnnAssign)) and names & (used - bound) and "*" not in bound:
             lines, used = [ast.unparse(statement)], used | _used_names([statement])
-        taken[:0] = [f"try:\n    {line}\nexcept Exception:\n    pass" for line in lines]
+        taken[:0] = map(_guarded, lines)
     return "\n".join([*taken, FUTURE_IMPORT.sub("", code)]) if taken else code
 
 
@@ -168,6 +169,28 @@ def _bound_names(code: Sequence[ast.AST]) -> set[str]:
 def _used_names(code: Sequence[ast.stmt]) -> set[str]:
     """Return the names in these statements, apart from those of Python's builtins."""
     return {node.id for each in code for node in ast.walk(each) if isinstance(node, ast.Name)} - {*dir(builtins)}
+
+
+def preamble(record: Mapping, question: str) -> str:
+    """Return the code that a row keeps under `prompt` beside its question, as LeetCodeDataset does; "" if none."""
+    code = record.get("prompt")
+    is_apart = isinstance(code, str) and code.strip() not in question
+    return str(code) if is_apart and required_modules(str(code)) else ""
+
+
+def with_row_imports(code: str, record: Mapping, question: str) -> str:
+    """Return a solution after the imports in its question, its starter code and the setup of its tests.
+
+    An import that fails is ignored, since the solution may not need it.
+    """
+    provided = "\n".join([question, str(record.get("starter_code") or ""), with_setup("", record)])
+    lines = [line for line in _IMPORT.findall(provided) if required_modules(line) - {"solution", "__future__"}]
+    guarded = [_guarded(line) for line in dict.fromkeys(lines)]
+    return "\n".join([*guarded, FUTURE_IMPORT.sub("", code)]) if guarded else code
+
+
+def _guarded(line: str) -> str:
+    return f"try:\n    {line}\nexcept Exception:\n    pass"
 
 
 def with_setup(tests: str, record: Mapping) -> str:

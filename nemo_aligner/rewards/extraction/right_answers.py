@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from nemo_aligner.data.chat.python_text import python_literal
 from nemo_aligner.data.nlp.choices import are_listed, label_of, options_of, without_labels
+from nemo_aligner.data.nlp.structured_values import as_json, is_list_of_numbers
 from nemo_aligner.rewards.extraction.answers import question_of, solution_answers
 from nemo_aligner.rewards.extraction.choices import inline_options, listed_options, shows_options
 from nemo_aligner.rewards.extraction.latex_numbers import with_plain_numbers
@@ -17,23 +18,46 @@ _WITHIN = ("text", "value", "aliases", "normalized_aliases", "spans")
 _OF_NUMPY = re.compile(r"array\((\[.*?\])(?:, dtype=\w+)?\)|(?<=['\"])\s+(?=['\"])", re.DOTALL)
 _WORD = re.compile(r"(?<![\\A-Za-z])[A-Za-z]{2,}")  # but no command of LaTeX
 _PLACEHOLDERS = ("proof", "notfound", "not found", "n/a", "nan", "null", "todo", "tbd", "see solution")
+SEVERAL_ANSWERS = (
+    "true: every list holds several answers, also one that is written as text; false: every reference is one answer; "
+    "null: only a list of texts holds several"
+)
 _MOST_WORDS = 12  # of an answer that is no solution
 
 
-def right_answers(answer) -> list[str]:
-    """All texts of which each is a right answer.
+def right_answers(answer: object, several: bool | None = None) -> list[str]:
+    """Return the texts of the answers in a reference. Raises ValueError if it has none.
 
     Args:
-        answer: a text, a number, a list of these, or an object that has them as `text`, `value`, `aliases` or `spans`.
-            Lists and objects may be written as text, as in CSV.
-
-    Raises:
-        ValueError: if there is none.
+        answer: a text, a number, a list, or an object that has answers as `text`, `value`, `aliases` or `spans`.
+        several: True takes every list or object apart, also one that is written as text. False takes none apart. None
+            takes a list or an object apart, unless it is a text or a list of numbers.
     """
-    found = [text for text in dict.fromkeys(_texts(_typed(answer))) if text.strip()]
+    is_whole = is_list_of_numbers(answer) if several is None else not several
+    if is_whole and isinstance(answer, list | dict):
+        return list(dict.fromkeys([as_json(answer), str(answer)]))
+    found = [text for text in dict.fromkeys(_texts(_typed(answer) if several else answer)) if text.strip()]
     if not found:
         raise ValueError(f"the prompt's answer is empty: {answer!r:.200}")
     return found
+
+
+def is_list_as_text(answer: object) -> bool:
+    """Return whether a reference is a text that may stand for several answers, as a list in a CSV file does."""
+    if not isinstance(answer, str) or not re.search("['\"]", answer):
+        return False
+    try:
+        return right_answers(answer, several=True) != [answer]
+    except ValueError:  # it would hold no answer
+        return False
+
+
+def one_or_several(answer: object, meaning: str) -> ValueError:
+    """Return the error that asks how to read an ambiguous reference. `meaning` says how several answers are graded."""
+    return ValueError(
+        f"the reference {answer!r:.60} may be one answer, or several, {meaning}; give --kwargs "
+        "'{several_answers: true}' for several, or '{several_answers: false}' for one"
+    )
 
 
 def _texts(answer) -> Iterator[str]:
@@ -54,18 +78,19 @@ def _texts(answer) -> Iterator[str]:
         yield ""
     else:
         yield str(answer)
-        if isinstance(answer, float) and answer.is_integer():  # what pandas makes of whole numbers
+        if isinstance(answer, float) and str(answer).endswith(".0"):  # what pandas makes of whole numbers
             yield str(int(answer))
 
 
-def right_solutions(answer) -> list[str]:
+def right_solutions(answer, several: bool | None = None) -> list[str]:
     """The same for mathematics, where each may be a whole solution: what that states as its answer.
 
     Raises:
         ValueError: if there is none, a placeholder, or a text that does not say where its answer is.
     """
     found = []
-    for text in right_answers(answer):
+    texts = right_answers(answer, several)
+    for text in texts[:1] if several is False else texts:
         if text.strip(" .").casefold() in _PLACEHOLDERS:
             raise ValueError(f"the prompt's answer is the placeholder {text!r}; remove the rows that have no result")
         stated = solution_answers(text)
@@ -117,8 +142,8 @@ def _options(record: Mapping, question: str) -> dict[str, str]:
 
 
 def _typed(value):
-    """`value`; or the object, or the list of texts, that it is written as."""
-    if not isinstance(value, str) or not re.match(r"""\s*[\[{][\s{]*["'\]}]""", value):
+    """`value`; or the object, or the list, that it is written as."""
+    if not isinstance(value, str) or not re.match(r"""\s*[\[{][\s{]*["'\]}\d-]""", value):
         return value
     value = _OF_NUMPY.sub(lambda found: found[1] or ", ", value)
     for read in (json.loads, python_literal):
@@ -126,19 +151,14 @@ def _typed(value):
             found = read(value)
         except (ValueError, SyntaxError, MemoryError, RecursionError):
             continue
-        is_list = isinstance(found, list) and all(isinstance(each, (str, dict)) for each in found)
+        is_list = isinstance(found, list) and all(isinstance(each, (str, dict, int, float)) for each in found)
         if isinstance(found, dict) or is_list:
             return found
     return value
 
 
-def check_solution(record: Mapping) -> None:
-    """The same for `right_solutions`."""
-    right_solutions(record.get("answer"))
-
-
 def check_choice(record: Mapping) -> None:
-    """The same for `right_choice`, and if the prompt does not show the options, or not the right one among them."""
+    """Raise ValueError as `right_choice` does, and unless the prompt shows options with the right one among them."""
     answer, chat = record.get("answer"), record.get("messages", record.get("text"))
     if chat is None:  # a reward server's client may send no record of the prompt
         right_choice(answer, record, question_of(record))

@@ -4,10 +4,12 @@ Only known wrappers count, and only around a whole answer. Any other tag may be 
 """
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from nemo_aligner.rewards.extraction.answers import CORRECTS, Reply, stated_answers
 from nemo_aligner.rewards.extraction.code_tasks import statements
+from nemo_aligner.rewards.extraction.normal_form import normal_form
 from nemo_aligner.rewards.extraction.prose import CORRECTION, HEDGE, sentences, without_negations
 
 ANSWER_MARKER = "\nAnswer:\n"
@@ -31,6 +33,7 @@ _ALTERNATIVE = re.compile(rf"{HEDGE.pattern}|\b(?:is|would) (?:also|equally)\b",
 _DOUBT = re.compile(rf"{HEDGE.pattern}|\b(?:not|if)\b|n't", re.I)
 _BRACKETS = {"{{": "}}", "{": "}", "<<": ">>", "<b>": "</b>", "<": ">", "```": "```", "`": "`", "\u3010": "\u3011"}
 _CODE_TAGS = ("code", "python", "answer", "solution")  # the innermost first
+_QUESTION_OR_FACTORIAL = re.compile(r"[?\uff1f]|\d!")
 _FENCE = re.compile("```|~~~")
 
 
@@ -45,6 +48,24 @@ def unwrapped(reply: Reply, literal: str = "") -> Reply:
         if opening in said and opening[0] not in literal:
             said = _bracketed(opening, closing).sub(r"\1\2", said)
     return reply._replace(said=said)
+
+
+def readings(reply: Reply, literal: str = "") -> Iterator[Reply]:
+    """Yield the `unwrapped` reply, and then with its whole or marked answers in their `normal_form`, if that differs.
+
+    An answer stays as it is if it occurs in `literal`, or if it may be a program, a question or a factorial.
+    """
+    first = unwrapped(reply, literal)
+    yield first
+    said = first.said
+    for answer in stated_answers(said) or [said]:
+        normal = normal_form(answer)
+        is_code = "```" in answer and re.search(r"[\n(=]", normal)
+        is_kept = is_code or answer.strip() in literal or _QUESTION_OR_FACTORIAL.search(answer)
+        if not is_kept and normal != answer.strip(" .\n"):
+            said = said.replace(answer, normal)
+    if said != first.said:
+        yield first._replace(said=said)
 
 
 def _without_tags(reply: Reply) -> str:

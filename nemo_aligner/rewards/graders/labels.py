@@ -12,6 +12,7 @@ from pydantic.dataclasses import dataclass
 from nemo_aligner.data.labels import LabelSet, label_column, label_key, only_item, value_text
 from nemo_aligner.data.nlp.columns import likely_column, names_in
 from nemo_aligner.rewards.extraction.answers import after_thinking, replies, stated_answers
+from nemo_aligner.rewards.extraction.normal_form import layers
 from nemo_aligner.rewards.extraction.prose import CORRECTION, THEREFORE, is_tentative, sentences
 from nemo_aligner.rewards.extraction.right_answers import right_answers
 from nemo_aligner.rewards.graders.grader import Grader
@@ -32,27 +33,28 @@ class LabelAwareGrader(Grader):
     def label_set(self) -> LabelSet:
         return LabelSet.from_entries(self.labels or ())
 
-    def references(self, answer: object) -> list[str]:
+    def references(self, answer: object, several: bool | None = None) -> list[str]:
         """Return the accepted texts of a reference answer, with label values replaced by names (1 becomes "good")."""
-        return [self.label_set.name_of_value(text) or text for text in right_answers(answer)]
+        return [self.label_set.name_of_value(text) or text for text in right_answers(answer, several)]
 
 
 @dataclass(frozen=True)
 class Label(LabelAwareGrader):
-    """Scores 1 if a response is only the reference label, apart from case, quotes, emphasis and final punctuation.
+    """Scores 1 if a response is only the reference label, apart from case and the markup around it.
 
     The reference is the prompt's `answer`; a prompt without one has it in the column `label` (case-insensitive).
     A truncated response gets 0.
     """
 
-    version = 4
+    version = 5
 
     def __call__(self, responses, answer=None, label=None, prompts=None, records=None, finished=None) -> list[float]:
         columns = ([None] * len(responses) if column is None else column for column in (answer, label))
         rewards = []
         for reply, *given in zip(replies(responses, prompts, records, finished), *columns, strict=True):
             reference = next((each for each in given if each is not None), _reference(reply.record))
-            rewards.append(float(reply.is_finished and self.label_set.key(reply.said) in self._keys(reference)))
+            said = map(self.label_set.key, [reply.said, *layers(reply.said)])
+            rewards.append(float(reply.is_finished and not self._keys(reference).isdisjoint(said)))
         return rewards
 
     def check_record(self, record: Mapping[str, Any]) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 from pydantic import Field
 from pydantic.dataclasses import dataclass
 
-from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
+from nemo_aligner.rewards.extraction.answers import Reply, replies, stated_answers
 from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
+from nemo_aligner.rewards.extraction.normal_form import normal_form
 from nemo_aligner.rewards.extraction.prose import HEDGE, sentences
 from nemo_aligner.rewards.extraction.restatements import stated_label
 from nemo_aligner.rewards.extraction.right_answers import offered_options
@@ -46,7 +47,7 @@ class MajorityVote(LabelAwareGrader):
     All responses to a prompt must arrive in one call. See self-consistency (arXiv 2203.11171) and TTRL (2504.16084).
     """
 
-    version = 7
+    version = 8
 
     min_share: float = Field(0.0, ge=0, le=1, description="minimum share of a prompt's responses that must agree")
 
@@ -111,8 +112,8 @@ def _answer_of(reply: Reply) -> str:
 
 def _candidates(reply: Reply) -> Iterator[str]:
     """Yield a reply's possible answers: multiple-choice letters, its explicit answer, then values, last first."""
-    stated = [" ".join(plain(each).split()).strip(" .!") for each in stated_answers(reply.said)]
-    unmarked = plain(reply.said).strip(" .!")
+    stated = [" ".join(normal_form(each).split()) for each in stated_answers(reply.said)]
+    unmarked = normal_form(reply.said)
     bare = _without_lead_in(unmarked)
     is_short = not stated and len(bare.split()) <= _SHORT_WORDS
     whole = bare if is_short else ", ".join(dict.fromkeys(stated))

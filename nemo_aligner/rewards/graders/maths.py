@@ -1,12 +1,15 @@
 """Rewards mathematical answers that equal the right one."""
 
 import contextlib
+import functools
 import re
 from collections.abc import Mapping
 from typing import Any
 
+from pydantic import Field
 from pydantic.dataclasses import dataclass
 
+from nemo_aligner.data.nlp.structured_values import is_list_of_numbers
 from nemo_aligner.data.word_boundaries import is_unspaced
 from nemo_aligner.rewards.extraction import cjk_numbers
 from nemo_aligner.rewards.extraction.answers import Reply, plain, replies, stated_answers
@@ -14,15 +17,24 @@ from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
 from nemo_aligner.rewards.extraction.exact import equals_reference
 from nemo_aligner.rewards.extraction.fences import code_blocks
 from nemo_aligner.rewards.extraction.literals import ends_in_word, is_literal, join_literals
+from nemo_aligner.rewards.extraction.normal_form import normal_form
 from nemo_aligner.rewards.extraction.prose import HEDGE, THEREFORE, asserts, concludes, with_plain_punctuation
 from nemo_aligner.rewards.extraction.restatements import all_agree, stated_label
-from nemo_aligner.rewards.extraction.right_answers import check_solution, offered_options, right_solutions
+from nemo_aligner.rewards.extraction.right_answers import (
+    SEVERAL_ANSWERS,
+    is_list_as_text,
+    offered_options,
+    one_or_several,
+    right_solutions,
+)
 from nemo_aligner.rewards.extraction.values import ValueMatcher, has_words, is_words
-from nemo_aligner.rewards.extraction.wrappers import unwrapped
+from nemo_aligner.rewards.extraction.wrappers import readings, unwrapped
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
+_AROUND_ENTRIES = re.compile(r"\\(?:begin|end)\{[pb]?matrix\}|\\left|\\right|\\[,;!]|[\[\]$]|^\s*(?:\\left)?\(|\)\s*$")
+_BETWEEN_ENTRIES = re.compile(r"[,&]|\\\\")
 _KINDS = (
     "1",
     "x = 2",
@@ -46,32 +58,54 @@ class MathAnswer(Grader):
     repeated question.
     """
 
-    version = 6
-    check_record = staticmethod(check_solution)
+    version = 7
+
+    several_answers: bool | None = Field(None, description=SEVERAL_ANSWERS)
 
     def __post_init__(self):
         for formula in _KINDS:  # prepares math-verify, before each batch is judged in a copy of this process
             parse_value(formula)
 
+    def check_record(self, record: Mapping[str, Any]) -> None:
+        """Raise ValueError if the reference is missing, ambiguous, or a solution that marks no result."""
+        answer = record.get("answer")
+        if self.several_answers is None and is_list_as_text(answer):
+            raise one_or_several(answer, "all of which a response must give")
+        right_solutions(answer, self.several_answers)
+
     def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
-        return right_solutions(record["answer"])
+        return right_solutions(record["answer"], self.several_answers)
 
     def __call__(self, prompts, responses, answer, records=None, finished=None, error=None) -> list[float]:
         errors = [None] * len(responses) if error is None else error
-        return judge_each(
-            judge_math, list(zip(replies(responses, prompts, records, finished), answer, errors, strict=True))
-        )
+        rows = zip(replies(responses, prompts, records, finished), answer, errors, strict=True)
+        return judge_each(functools.partial(judge_math, several=self.several_answers), list(rows))
 
 
-def judge_math(reply: Reply, answer, error) -> float:
-    references = [cjk_numbers.with_attached_units(each) for each in right_solutions(answer)]
-    reply = unwrapped(reply, " ".join(references))
+def judge_math(reply: Reply, answer, error, several: bool | None = None) -> float:
+    references = [cjk_numbers.with_attached_units(each) for each in right_solutions(answer, several)]
+    if not several and is_list_of_numbers(answer) and (stated := stated_answers(unwrapped(reply).said)):
+        return float(all(_is_vector(each, answer, _tolerance(error)) for each in stated))
+    return float(any(_judge_reading(each, references, error) for each in readings(reply, " ".join(references))))
+
+
+def _judge_reading(reply: Reply, references: list[str], error: object) -> float:
     has_units = is_unspaced("".join(references)) or cjk_numbers.has_myriads(reply.said)
     said = cjk_numbers.without_denied(cjk_numbers.with_attached_units(reply.said) if has_units else reply.said)
     texts = [cjk_numbers.with_signs(text) for text in (said, reply.question, *references)]
     # 3万 is 30000, and also 3 if the task counts in 万.
-    readings = {tuple(cjk_numbers.with_digits(text, task) for text in texts) for task in (None, "".join(texts[1:]))}
-    return max(_judge(reply._replace(said=said, question=asked), right, error) for said, asked, *right in readings)
+    forms = {tuple(cjk_numbers.with_digits(text, task) for text in texts) for task in (None, "".join(texts[1:]))}
+    return max(_judge(reply._replace(said=said, question=asked), right, error) for said, asked, *right in forms)
+
+
+def _is_vector(text: str, reference: list, tolerance: float) -> bool:
+    """Return whether a text has the entries of a vector or a matrix in their order. As a formula, [2, 2] would be 2."""
+    numbers = [number for row in reference for number in (row if isinstance(row, list) else [row])]
+    entries = _BETWEEN_ENTRIES.split(_AROUND_ENTRIES.sub("", normal_form(text).rpartition("=")[2]))
+    if len(entries) != len(numbers):
+        return False
+    pairs = zip(map(str.strip, entries), numbers, strict=True)
+    return all(ValueMatcher([str(number)], "", entry, tolerance).equals(entry) for entry, number in pairs)
 
 
 def _judge(reply: Reply, references: list[str], error: object) -> float:

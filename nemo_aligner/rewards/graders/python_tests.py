@@ -69,7 +69,7 @@ class PassesTests(Grader):
     Either may also be a string of JSON. `None` is the reward where the tests cannot be run; the log says why.
     """
 
-    version = 3
+    version = 4
 
     timeout_s: float = Field(
         10.0, gt=0, description="CPU time limit for a function's tests, or for one run of a program"
@@ -128,10 +128,15 @@ class PassesTests(Grader):
         code = whole or (code and code_tasks.with_helpers(code, stub, entry_point))
         if code is None:
             return 0.0
+        preamble = code_tasks.preamble(reply.record, reply.question)
         if isinstance(tests, str):
             if "test_list" in reply.record:
                 code = code_tasks.with_expected_name(code, tests, reply.question)
             tests = code_tasks.with_helpers(code_tasks.with_setup(tests, reply.record), stub, entry_point)
+            tests = code_tasks.with_helpers(tests, preamble, entry_point)
+        code = code_tasks.with_helpers(code, preamble, entry_point)
+        code = code_tasks.with_row_imports(code, reply.record, reply.question)
+        if isinstance(tests, str):
             outcome, num_runs = self._passes_source(launchers, code, tests, entry_point), 1
         else:
             outcome, num_runs = self._prints_all(launchers.solution, code, tests), len(tests)

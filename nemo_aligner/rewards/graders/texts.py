@@ -12,10 +12,12 @@ from pydantic import Field
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.common.log import warn_once
+from nemo_aligner.data.nlp.structured_values import is_list_of_numbers
 from nemo_aligner.data.word_boundaries import in_normal_width
 from nemo_aligner.rewards.extraction.answers import (
     Reply,
     after_thinking,
+    answers_in_words,
     question_of,
     repeats_question,
     replies,
@@ -23,11 +25,19 @@ from nemo_aligner.rewards.extraction.answers import (
 )
 from nemo_aligner.rewards.extraction.choices import UNCLEAR, ChoiceMatcher, option_with_text
 from nemo_aligner.rewards.extraction.exact import equals_reference
-from nemo_aligner.rewards.extraction.prose import asserts, concludes
+from nemo_aligner.rewards.extraction.prose import asserts, concludes, with_plain_punctuation
 from nemo_aligner.rewards.extraction.restatements import all_agree, is_value_of
-from nemo_aligner.rewards.extraction.right_answers import check_choice, offered_options, right_answers, right_choice
+from nemo_aligner.rewards.extraction.right_answers import (
+    SEVERAL_ANSWERS,
+    check_choice,
+    is_list_as_text,
+    offered_options,
+    one_or_several,
+    right_answers,
+    right_choice,
+)
 from nemo_aligner.rewards.extraction.stated_choice import stated_choice
-from nemo_aligner.rewards.extraction.wrappers import unwrapped
+from nemo_aligner.rewards.extraction.wrappers import readings
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.labels import LabelAwareGrader
 from nemo_aligner.rewards.graders.limited import judge_each
@@ -52,13 +62,14 @@ class ExactMatch(LabelAwareGrader):
     `equals_reference` for what does not count.
     """
 
-    version = 8
+    version = 9
 
     normalize: bool = Field(False, description="ignore case, punctuation, articles and repeated spaces, as SQuAD does")
     strict: bool = Field(False, description="accept only the reference itself, apart from surrounding white space")
     substring: bool = Field(
         False, description="accept any answer that contains the reference in any case; for evaluation, not training"
     )
+    several_answers: bool | None = Field(None, description=SEVERAL_ANSWERS)
 
     def __post_init__(self) -> None:
         if self.strict and self.substring:
@@ -69,8 +80,13 @@ class ExactMatch(LabelAwareGrader):
         return list(map(float, judge_each(self._accepts, list(rows))))
 
     def check_record(self, record: Mapping[str, Any]) -> None:
-        """Raise ValueError if the prompt has no reference, and warn if `normalize` does not suit it."""
-        references = right_answers(record.get("answer"))
+        """Raise ValueError if the reference is missing or ambiguous, and warn if `normalize` does not suit it."""
+        answer = record.get("answer")
+        if self.several_answers is None and (
+            is_list_of_numbers(answer) or (is_list_as_text(answer) and not self.strict)
+        ):
+            raise one_or_several(answer, "any of which is correct")
+        references = self.references(answer, self.several_answers)
         if self.normalize and all(map(_OPERATOR.search, references)):
             warn_once(
                 "normalize ignores the operators in the reference answers, so that x+1 equals x-1, and a < b equals "
@@ -82,16 +98,13 @@ class ExactMatch(LabelAwareGrader):
         return replace(super().traits, has_substring_option=not (self.strict or self.substring))
 
     def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
-        return [] if self.strict or self.substring else self.references(record["answer"])
+        return [] if self.strict or self.substring else self.references(record["answer"], self.several_answers)
 
     def advice(self, response: str, record: Mapping[str, Any]) -> str | None:
         """Return a warning if a response has scored 0 only because of its case."""
         (reply,) = replies([response])
-        if (
-            self.normalize
-            or self.strict
-            or not equals_reference(reply, self.references(record["answer"]), str.casefold)
-        ):
+        references = self.references(record["answer"], self.several_answers)
+        if self.normalize or self.strict or not equals_reference(reply, references, str.casefold):
             return None
         return (
             "exact_match gives 0 to answers that differ from their reference only in case; --kwargs "
@@ -99,8 +112,8 @@ class ExactMatch(LabelAwareGrader):
         )
 
     def _accepts(self, response: str, reply: Reply, answer: object) -> bool:
-        as_written = [answer] if isinstance(answer, str) else []  # it may look like a list of correct answers
-        references = list(dict.fromkeys([*right_answers(answer), *self.references(answer), *as_written]))
+        written = right_answers(answer, self.several_answers)
+        references = list(dict.fromkeys([*written, *self.references(answer, self.several_answers)]))
         form = _normalized if self.normalize else str.strip
         with_tags = [each.strip() for each in references if after_thinking(each).strip() != each.strip()]
         if reply.is_finished and as_sent(response).strip() in with_tags:  # `reply` lacks what looks like reasoning
@@ -129,7 +142,7 @@ class MultipleChoice(Grader):
     label or its text, alone or in a sentence: "(B)", "B. Paris", "The answer is B".
     """
 
-    version = 6
+    version = 7
     check_record = staticmethod(check_choice)
 
     def expected_endings(self, record: Mapping[str, Any]) -> list[str]:
@@ -141,9 +154,18 @@ class MultipleChoice(Grader):
 
 def judge_choice(reply: Reply, answer) -> float:
     right, options = right_choice(answer, reply.record, reply.question)
-    reply = unwrapped(reply, " ".join(options.values()))
+    return float(any(_chooses(each, right, options) for each in readings(reply, " ".join(options.values()))))
+
+
+def _chooses(reply: Reply, right: str, options: Mapping[str, str]) -> float:
     matcher, offered = ChoiceMatcher(right, options, reply.said), offered_options(reply.record, reply.question)
+
+    def holds_option(text: str) -> bool:
+        return matcher.has_candidate(text) or any(is_value_of(text, label, offered) for label in offered)
+
     stated = stated_answers(reply.said, matcher.has_candidate)
+    if stated and not any(map(holds_option, stated)):  # a box may hold a result on the way
+        stated = answers_in_words(with_plain_punctuation(reply.said), matcher.has_label) or stated
     spelled_out = option_with_text(stated[-1] if stated else reply.said, offered)
     if spelled_out is not None and (spelled_out != right or not stated):  # other stated answers may contradict it
         return float(reply.is_finished and spelled_out == right)

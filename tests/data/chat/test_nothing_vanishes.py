@@ -66,8 +66,10 @@ def test_a_list_of_accepted_answers_teaches_its_first(data_impl, tmp_path, log_l
         return targets(tokenizer, tmp_path, [{"question": "?", "answer": answer}], data_impl, **data)
 
     assert learned(["Paris"]) == ["Paris" + END] and "without brackets" in log_lines[0]
-    for answer in (["Paris", "City of Paris"], "['Paris', 'City of Paris']"):
-        assert learned(answer, accepted_answers=True) == ["Paris" + END]
+    assert learned(["Paris", "City of Paris"], accepted_answers=True) == ["Paris" + END]
+    for answer, whole, first in (("['a', 'b']", "['a', 'b']", "a"), ([1, 2], "[1, 2]", "1")):
+        assert learned(answer, accepted_answers=True) == [whole + END]
+        assert learned(answer, accepted_answers=True, several_answers=True) == [first + END]
     with pytest.raises(ConfigError, match="all or a part may be the target"):
         learned(["Paris", "Rome"])
 

@@ -55,12 +55,12 @@ def test_thoughts_that_the_prompt_has_begun():
         ({"value": "Yen", "aliases": ["Yen", "JPY"], "type": "WikipediaEntity"}, ["Yen", "JPY"]),
         ("{'text': array(['a b', 'c'], dtype=object), 'answer_start': array([3, 4])}", ["a b", "c"]),
         ("['Paris' 'City of Paris']", ["Paris", "City of Paris"]),
-        ("[1, 2]", ["[1, 2]"]),
+        ("[1, 2]", ["1", "2"]),
         (42.0, ["42.0", "42"]),
     ],
 )
 def test_answers_as_they_are_published(published, texts):
-    assert right_answers(published) == texts
+    assert right_answers(published, several=True) == texts
 
 
 @pytest.mark.parametrize(

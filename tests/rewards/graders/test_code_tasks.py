@@ -93,3 +93,18 @@ def test_comparisons_are_asserted():
 def test_tests_that_check_nothing_are_an_error():
     with pytest.raises(ValueError, match="no assert"):
         PassesTests.check_record({"tests": ["print(double(2) == 4)"]})
+
+
+@pytest.mark.parametrize("column", ["prompt", "starter_code", "test_setup_code", "question"])
+def test_a_solution_sees_the_imports_of_its_row(column):
+    record = {"query": "Count.", column: "from collections import *\n", "tests": "assert most([5, 6, 5]) == 2"}
+    solutions = [f"def most(items):\n    return {name}(Counter(items).values())" for name in ("max", "min")]
+    assert rewards(record, *solutions) == [1, 0]
+
+
+def test_tests_may_use_the_helpers_and_the_star_imports_of_a_preamble():
+    preamble = "from collections import *\ndef last(items):\n    return deque(items).pop()\n"
+    test = "def check(candidate):\n    assert candidate([1, 2]) == last([1, 2])\n"
+    record = {"query": "Return the last item.", "prompt": preamble, "entry_point": "Solution().f", "test": test}
+    solutions = [f"class Solution:\n    def f(self, items):\n        return items[{index}]" for index in (-1, 0)]
+    assert rewards(record, *solutions) == [1, 0]

@@ -64,7 +64,7 @@ def test_json_match(value, right, wrong, as_text):
         ("json_values.ToolCalls", [assistant("[weather(city='Oslo')]")], "seems to call weather in a notation"),
         ("json_values.ToolCalls", None, r"or \[\] if no tool should be called"),
         ("json_values.ToolCalls", [{"weather": {"city": ["Oslo"]}}], "is not a list of tool calls"),
-        ("texts.ExactMatch", json.dumps([OSLO]), "use --reward json_match, or for function calls, --reward tool_calls"),
+        ("texts.ExactMatch", [OSLO], "use --reward json_match, or for function calls, --reward tool_calls"),
     ],
 )
 def test_a_reference_of_another_kind_is_refused(grader, answer, problem):

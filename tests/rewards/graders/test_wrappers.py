@@ -54,7 +54,7 @@ def test_a_tag_in_the_reference_is_text():
     assert rewards(ExactMatch(), "List", "List<String>") == [0]
 
 
-@pytest.mark.parametrize(("response", "num_warnings"), [("```\n18\n```", 1), ("It is 18.", 0), ("It is -18.", 0)])
+@pytest.mark.parametrize(("response", "num_warnings"), [("```\nx = 18\n```", 1), ("It is 18.", 0), ("It is -18.", 0)])
 def test_many_missed_answers_get_one_warning(log_lines, response, num_warnings):
     function = load_reward_function("nemo_aligner.rewards.graders.maths.MathAnswer")
     columns = {"records": [{"answer": "18"}] * 2, "response_tokens": [[1]] * 2, "finished": [True] * 2}

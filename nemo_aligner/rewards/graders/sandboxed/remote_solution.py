@@ -193,6 +193,9 @@ def _names_for(tests: ast.Module, defined: dict, entry_point: str | None) -> dic
     own |= {node.name for node in nodes if isinstance(node, (ast.FunctionDef, ast.ClassDef, ast.ExceptHandler))}
     imports = [node for node in nodes if isinstance(node, (ast.Import, ast.ImportFrom))]
     own |= {(alias.asname or alias.name).partition(".")[0] for node in imports for alias in node.names}
+    for node in imports:
+        if isinstance(node, ast.ImportFrom) and node.names[0].name == "*" and node.module in sys.stdlib_module_names:
+            own |= {*dir(importlib.import_module(node.module))}
     used = {node.id for node in names} - own
     dotted = {node.value.id for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name)}
     helpers = {name: importlib.import_module(name) for name in used & dotted & sys.stdlib_module_names}
