@@ -302,9 +302,7 @@ def evaluate(
 @with_flags
 def score(
     context: typer.Context,
-    rollouts_file: Annotated[
-        Path, typer.Argument(exists=True, dir_okay=False, help="JSON Lines or Parquet file of responses")
-    ],
+    rollouts_file: Annotated[Path, typer.Argument(dir_okay=False, help="JSON Lines or Parquet file of responses")],
     flags: Flags,
     output: Annotated[
         Path | None,
@@ -318,7 +316,10 @@ def score(
     """Score a file of responses, and write them with their rewards."""
     from nemo_aligner.commands.resolver.offline_request import form_of, rewards_of
     from nemo_aligner.configuration.command_line import exit_on_config_error
+    from nemo_aligner.data.files.sources import file_and_sheet
 
+    if not Path(file_and_sheet(str(rollouts_file))[0]).is_file():
+        raise typer.BadParameter(f"file '{rollouts_file}' does not exist.", param_hint="'rollouts_file'")
     with exit_on_config_error():
         rewards, form = rewards_of(flags), form_of(flags)
     with _starting():

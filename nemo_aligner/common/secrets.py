@@ -17,8 +17,8 @@ _TOOLS = re.compile(r"(model\.rs\.environment\.)?tools$")
 _MCP_SERVER = re.compile(r"(mcp:\s*)?(?:(https?://)(?:[^/?#]*@)?([^/?#]*)|(?(1)([^\s=]*(?!\S)|)|(?!)))")
 # Of an endpoint or a proxy, the user, the password and the query are hidden.
 _URL = re.compile(r"(https?://)([^/?#\s]*@)?([^?#\s]*)(\?[^#\s]*)?")
-_FLAGS = ("--kwargs", "--tools", "--extra-body")
-_SETTING_OR_FLAG = re.compile(rf"\+*model\.rs\b.*(kwargs|tools)|({'|'.join(_FLAGS)})=", re.DOTALL)
+SECRET_FLAGS = ("--kwargs", "--tools", "--extra-body")
+_SETTING_OR_FLAG = re.compile(rf"\+*model\.rs\b.*(kwargs|tools)|({'|'.join(SECRET_FLAGS)})=", re.DOTALL)
 _DIGEST = re.compile(r"(?:^| )hidden [0-9a-f]{8}$")
 
 
@@ -67,7 +67,7 @@ def without_credentials(text: str) -> str:
 def hidden_arguments(arguments: Sequence[str]) -> Iterator[str]:
     """Yield the words of a command line, without the values that can hold secrets."""
     for before, word in zip(["", *arguments], arguments, strict=False):
-        if before in _FLAGS:
+        if before in SECRET_FLAGS:
             yield shown_tool(word) if before == "--tools" else "hidden"
         elif _SETTING_OR_FLAG.match(word):
             yield f"{word.partition('=')[0]}=hidden"

@@ -7,6 +7,7 @@ from typing import Any
 import yaml
 
 from nemo_aligner.common.log import warn_once
+from nemo_aligner.common.secrets import SECRET_FLAGS
 from nemo_aligner.data.nlp.columns import LATEX_WITH_N, TYPED_LINE_BREAK
 from nemo_aligner.errors import ConfigError, quoted
 
@@ -36,7 +37,8 @@ def mapping(option: str, text: str | None) -> dict[Any, Any]:
     except Exception:  # PyYAML lets Python's own errors through for values such as an impossible date
         value = None
     if not isinstance(value, dict):
-        raise ConfigError(f"{option}={text!r} is not a YAML mapping, such as '{{name: value}}'")
+        shown = option if option in SECRET_FLAGS else f"{option}={text!r}"
+        raise ConfigError(f"{shown} is not a YAML mapping, such as '{{name: value}}'")
     _warn_of_changed_values(option, text or "")
     return value
 

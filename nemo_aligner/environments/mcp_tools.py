@@ -14,6 +14,7 @@ from nemo_aligner.rewards.find_function import Source
 
 PREFIX = "mcp:"
 _URL = ("http://", "https://")
+_VARIABLE = re.compile(r"=\$\{?(\w+)")
 _ASSIGNMENT = re.compile(r"\w+=")
 
 
@@ -53,6 +54,8 @@ class McpServer:
                 command, *arguments = words[len(assignments) :]
             except ValueError:
                 raise source.error("is not a command", 'write "mcp:python server.py" or "mcp:URL"') from None
+            for name in set(_VARIABLE.findall(" ".join(assignments))) - os.environ.keys():
+                raise source.error(f"the variable {name} is not set", "export it, or remove it from the command")
             # The SDK adds HOME, PATH and a few others. Any other variable could hold another service's key.
             variables = dict(os.path.expandvars(assignment).split("=", 1) for assignment in assignments)
             self._server = mcp.StdioServerParameters(command=command, args=arguments, env=variables)

@@ -15,6 +15,7 @@ import pyarrow.parquet as pq
 
 from nemo_aligner.common.terminal import counting
 from nemo_aligner.data.files.formats import PARQUET
+from nemo_aligner.data.files.sources import file_and_sheet
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.sampling.rollout_lines import as_json
 
@@ -83,6 +84,7 @@ def rewriter(source: Path, target: Path | None = None) -> Callable[[Path, Iterab
     Raises:
         ConfigError: without a `target`, if the file is neither JSON Lines, optionally gzipped, nor Parquet.
     """
+    source = Path(file_and_sheet(str(source))[0])
     with open(source, "rb") as file:
         magic = file.read(len(PARQUET))
     if magic == PARQUET and (target is None or target.suffix == ".parquet"):

@@ -9,6 +9,7 @@ import sys
 import textwrap
 from pathlib import Path
 
+import openpyxl
 import pytest
 import torch
 from omegaconf import OmegaConf
@@ -295,7 +296,7 @@ def test_a_grader_with_settings_and_prompts_with_other_names(run, tiny_nemo):
     grader = ["--reward", "nemo_aligner.rewards.graders.texts.Pattern", "--kwargs", "{pattern: '.*'}"]
     assert " 1.000 " in run("evaluate", tiny_nemo, *names, *grader)
     result = CliRunner().invoke(app, ["evaluate", str(tiny_nemo), *map(str, names), *grader[:3], "pattern"])
-    assert result.exit_code == 2 and "--kwargs='pattern' is not a YAML mapping" in result.output
+    assert result.exit_code == 2 and "--kwargs is not a YAML mapping" in result.output
 
 
 def test_training_chooses_what_is_not_given(tiny_nemo, tmp_path, monkeypatch):
@@ -387,3 +388,13 @@ def test_the_report_of_a_run(run):
     assert lines[4].split() == ["tokens", "2.0", "6.0"] and lines[-1].split() == ["report", "run/report.html"]
     assert "not measurably better than the start" in lines[-2]
     assert '"note": "trained on"' in Path("run/report.html").read_text()
+
+
+def test_score_reads_a_named_sheet(invoke):
+    book = openpyxl.Workbook()
+    book.active.append(["notes"])
+    sheet = book.create_sheet("Answers")
+    for row in (["question", "answer", "response"], ["2 + 2?", 4, "So it is 4."]):
+        sheet.append(row)
+    book.save("book.xlsx")
+    assert "reward 1.000" in invoke("score", "book.xlsx:Answers", "--reward", "math", "--output", "out.jsonl").output

@@ -359,7 +359,7 @@ def test_an_excel_sheet_is_read_like_a_csv_file(tmp_path):
         (1200, "#,##0", "1200"), (2.5, "0.00", "2.5"), (-3, "0_);[Red](0)", "-3"), ("007", "@", "007"),
         (0.25, "0%", None), (1 / 3, "# ?/?", None), (1 / 3, "0.00", None), (501, "00000", None), (5, '"$"0', None),
         (datetime.time(3, 30), "h:mm", None), (datetime.date(2026, 1, 3), "d-mmm", None),
-        ("#N/A", "General", None), ("=2+3", "General", None),
+        (datetime.date(1950, 1, 1), "m/yy", None), ("#N/A", "General", None), ("=2+3", "General", None),
     ],
 )  # fmt: skip
 def test_an_excel_cell_is_read_only_if_its_value_is_what_it_shows(tmp_path, value, number_format, text):

@@ -229,3 +229,5 @@ def test_each_episode_has_its_own_mcp_session(closing):
     assert "McpUnavailable" in ask(pool, "call", [Call("add", {"number": 1})]).reason
     with pytest.raises(ConfigError, match="cannot list the MCP server's tools"):
         with_tools(None, "mcp:./no-such-server")
+    with pytest.raises(ConfigError, match="the variable NO_SUCH_KEY is not set"):
+        with_tools(None, "mcp:KEY=$NO_SUCH_KEY server")

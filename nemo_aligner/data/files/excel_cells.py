@@ -39,9 +39,9 @@ def problem_of(cell: Any, is_formula: bool, is_uncalculated: bool) -> str | None
 
 
 def _shows_its_value(value: object, number_format: str) -> bool:
-    """Return whether a cell shows its whole value and no more. A spreadsheet may take 1/3 for a date without a year."""
+    """Return whether a cell shows its whole value and no more. 1/3 or 1/50 may have become a part of a date."""
     if isinstance(value, datetime.date):
-        return "y" in number_format.lower()
+        return {"d", "y"} <= {*number_format.lower()}
     if isinstance(value, datetime.time | datetime.timedelta):
         return False
     if isinstance(value, bool) or not isinstance(value, int | float):

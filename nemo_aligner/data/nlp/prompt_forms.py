@@ -246,8 +246,7 @@ def with_its_parts(reading: Reading, record: dict, first_choice: int | None, map
         return reading
     known = _with_nested_question({key: value for key, value in record.items() if value is not None})
     if mapped is not None:
-        lacking = {key: value for key, value in known.items() if not (isinstance(value, str) and value in question)}
-        question, parts = _joined({**lacking, mapped: question}, mapped)
+        question, parts = _joined({**known, mapped: question}, mapped)
         used = ("messages", *(part for part in parts if part != mapped))
         reading = replace(reading, prompt=as_chat(question), columns=used)
     try:

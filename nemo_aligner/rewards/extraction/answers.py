@@ -112,11 +112,6 @@ def stated_answers(said: str, is_answer: Callable[[str], object] = bool) -> list
         final = _final(marked, said)
         parts = [plain(part.text) for each in final for part in [*_in_words(each.text)][-1:] or [each]]
         return [*_reservation(said[marked[-1].end :], is_answer), *parts]
-    return answers_in_words(said, is_answer)
-
-
-def answers_in_words(said: str, is_answer: Callable[[str], object]) -> list[str]:
-    """Return what a response states with words such as "the answer is", whatever its boxes and tags hold."""
     said = _fields_as_lines(said[-_END:])
     for words in (_IN_WORDS, _CHOICE_IN_WORDS):
         if found := [statement for statement in _in_words(said, words) if is_answer(statement.text)]:
@@ -125,6 +120,12 @@ def answers_in_words(said: str, is_answer: Callable[[str], object]) -> list[str]
                 return [correction]
             return [*_reservation(correction, is_answer), *(each.text for each in _final(found, said))]
     return []
+
+
+def after_markers(said: str) -> str:
+    """Return the text after a response's last box or answer tag; "" if it has neither."""
+    said = with_plain_punctuation(said)
+    return said[max((each.end for each in (*_boxed(said), *_tagged(said))), default=len(said)) :]
 
 
 def solution_answers(solution: str) -> list[str]:

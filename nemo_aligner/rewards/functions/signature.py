@@ -127,7 +127,7 @@ class Signature:
                 )
         for name in (name for name in takes.needed_keys if name not in keys):
             if name not in NO_KEYS:
-                column = likely_column(record, name)
+                column = likely_column(record, VERL_PLURALS.get(name, name))
                 if self.traits.takes_objects and column not in record:
                     column = column.partition(".")[0]
                 return (

@@ -17,8 +17,15 @@ from nemo_aligner.rewards.extraction.equal_values import is_right, parse_value
 from nemo_aligner.rewards.extraction.exact import equals_reference
 from nemo_aligner.rewards.extraction.fences import code_blocks
 from nemo_aligner.rewards.extraction.literals import ends_in_word, is_literal, join_literals
-from nemo_aligner.rewards.extraction.normal_form import normal_form
-from nemo_aligner.rewards.extraction.prose import HEDGE, THEREFORE, asserts, concludes, with_plain_punctuation
+from nemo_aligner.rewards.extraction.prose import (
+    HEDGE,
+    THEREFORE,
+    asserts,
+    concludes,
+    sentences,
+    with_plain_punctuation,
+    without_negations,
+)
 from nemo_aligner.rewards.extraction.restatements import all_agree, stated_label
 from nemo_aligner.rewards.extraction.right_answers import (
     SEVERAL_ANSWERS,
@@ -28,13 +35,12 @@ from nemo_aligner.rewards.extraction.right_answers import (
     right_solutions,
 )
 from nemo_aligner.rewards.extraction.values import ValueMatcher, has_words, is_words
-from nemo_aligner.rewards.extraction.wrappers import readings, unwrapped
+from nemo_aligner.rewards.extraction.vectors import VECTOR_IN_PROSE, is_vector
+from nemo_aligner.rewards.extraction.wrappers import readings
 from nemo_aligner.rewards.graders.grader import Grader
 from nemo_aligner.rewards.graders.limited import judge_each
 
 _AND = re.compile(r"(?<=[\d}$]) and (?=[-$\\\d])")  # between the values of an answer
-_AROUND_ENTRIES = re.compile(r"\\(?:begin|end)\{[pb]?matrix\}|\\left|\\right|\\[,;!]|[\[\]$]|^\s*(?:\\left)?\(|\)\s*$")
-_BETWEEN_ENTRIES = re.compile(r"[,&]|\\\\")
 _KINDS = (
     "1",
     "x = 2",
@@ -83,9 +89,9 @@ class MathAnswer(Grader):
 
 
 def judge_math(reply: Reply, answer, error, several: bool | None = None) -> float:
+    if not several and is_list_of_numbers(answer):
+        return float(any(_judge_vector(each, answer, error) for each in readings(reply)))
     references = [cjk_numbers.with_attached_units(each) for each in right_solutions(answer, several)]
-    if not several and is_list_of_numbers(answer) and (stated := stated_answers(unwrapped(reply).said)):
-        return float(all(_is_vector(each, answer, _tolerance(error)) for each in stated))
     return float(any(_judge_reading(each, references, error) for each in readings(reply, " ".join(references))))
 
 
@@ -98,14 +104,16 @@ def _judge_reading(reply: Reply, references: list[str], error: object) -> float:
     return max(_judge(reply._replace(said=said, question=asked), right, error) for said, asked, *right in forms)
 
 
-def _is_vector(text: str, reference: list, tolerance: float) -> bool:
-    """Return whether a text has the entries of a vector or a matrix in their order. As a formula, [2, 2] would be 2."""
-    numbers = [number for row in reference for number in (row if isinstance(row, list) else [row])]
-    entries = _BETWEEN_ENTRIES.split(_AROUND_ENTRIES.sub("", normal_form(text).rpartition("=")[2]))
-    if len(entries) != len(numbers):
-        return False
-    pairs = zip(map(str.strip, entries), numbers, strict=True)
-    return all(ValueMatcher([str(number)], "", entry, tolerance).equals(entry) for entry, number in pairs)
+def _judge_vector(reply: Reply, reference: list, error: object) -> float:
+    if stated := stated_answers(reply.said):
+        return float(all(is_vector(each, reference, _tolerance(error)) for each in stated))
+    if is_vector(reply.said, reference, _tolerance(error)):
+        return float(reply.is_finished)
+    # In prose, the usual rules decide whether the response commits to it.
+    text = str(reference)
+    said = VECTOR_IN_PROSE.sub(lambda x: text if is_vector(x[0], reference, _tolerance(error)) else x[0], reply.said)
+    is_asserted = any(text in sentence and without_negations(sentence) == sentence for sentence in sentences(said))
+    return float(is_asserted and _judge(reply._replace(said=said), [text], error))
 
 
 def _judge(reply: Reply, references: list[str], error: object) -> float:

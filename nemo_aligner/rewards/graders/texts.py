@@ -16,8 +16,8 @@ from nemo_aligner.data.nlp.structured_values import is_list_of_numbers
 from nemo_aligner.data.word_boundaries import in_normal_width
 from nemo_aligner.rewards.extraction.answers import (
     Reply,
+    after_markers,
     after_thinking,
-    answers_in_words,
     question_of,
     repeats_question,
     replies,
@@ -25,7 +25,7 @@ from nemo_aligner.rewards.extraction.answers import (
 )
 from nemo_aligner.rewards.extraction.choices import UNCLEAR, ChoiceMatcher, option_with_text
 from nemo_aligner.rewards.extraction.exact import equals_reference
-from nemo_aligner.rewards.extraction.prose import asserts, concludes, with_plain_punctuation
+from nemo_aligner.rewards.extraction.prose import asserts, concludes
 from nemo_aligner.rewards.extraction.restatements import all_agree, is_value_of
 from nemo_aligner.rewards.extraction.right_answers import (
     SEVERAL_ANSWERS,
@@ -165,7 +165,7 @@ def _chooses(reply: Reply, right: str, options: Mapping[str, str]) -> float:
 
     stated = stated_answers(reply.said, matcher.has_candidate)
     if stated and not any(map(holds_option, stated)):  # a box may hold a result on the way
-        stated = answers_in_words(with_plain_punctuation(reply.said), matcher.has_label) or stated
+        stated = stated_answers(after_markers(reply.said), matcher.has_label) or stated
     spelled_out = option_with_text(stated[-1] if stated else reply.said, offered)
     if spelled_out is not None and (spelled_out != right or not stated):  # other stated answers may contradict it
         return float(reply.is_finished and spelled_out == right)
