@@ -8,8 +8,6 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from nemo_aligner.common.settings import leaves
-
 # By dotted key: a reward's options, and the fields of requests. Each value is hidden as a whole.
 _OPTIONS = re.compile(r"model\.rs\.(reward|rewards\.[^.]+)\.kwargs\.|(--)?extra[_-]body(\.|$)")
 # An entry that names an MCP server is hidden after the program or the host, and whole if it begins with a variable.
@@ -35,7 +33,7 @@ def hidden(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def has_secrets(settings: Mapping[str, Any]) -> bool:
     """Return whether `hidden` would change a run's nested settings."""
-    return any(hidden_in(value, key) != value for key, value in leaves(settings))
+    return hidden(settings) != settings
 
 
 def hidden_in(section: Any, key: str = "") -> Any:

@@ -12,7 +12,7 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, ForwardRef, TypeAliasType, get_args
+from typing import Any, ForwardRef, TypeAliasType, TypeVar, get_args
 
 import cloudpickle
 
@@ -75,6 +75,19 @@ def set_alias_value(alias: Any, state: tuple) -> None:
     (_NAMESPACES.pop(alias)["value"],) = state
 
 
+class FailedImport:
+    """Stands for a lazy import that cannot be resolved, and raises when it is used. Stored pickles name this class."""
+
+    def __init__(self, reason: str):
+        self._reason = reason
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(name) if name.startswith("_") else ImportError(self._reason)
+
+    def __call__(self, *arguments: object, **keywords: object) -> Any:
+        raise ImportError(self._reason)
+
+
 class _Member:
     def __init__(self, *arguments: object):
         self._arguments = arguments
@@ -128,7 +141,12 @@ def _reduced_syntax(value: Any) -> tuple | None:
     if kind is ForwardRef:  # it holds all variables of its module
         return functools.partial(ForwardRef, module=value.__forward_module__), (value.__forward_arg__,)
     if is_lazy_import(value):
-        return same, (value.resolve(),)
+        try:
+            return same, (value.resolve(),)
+        except ImportError as error:  # the code may never use it
+            return FailedImport, (str(error),)
+    if kind in (TypeAliasType, TypeVar) and not _can_be_evaluated(value):  # it names what only type checkers import
+        return same, (Any,) if kind is TypeAliasType else (TypeVar(value.__name__),)  # type: ignore[misc]
     if kind is TypeAliasType and value.__module__ == "__main__":  # it would be pickled by its name
         if value.__type_params__:
             return functools.partial(TypeAliasType, type_params=value.__type_params__), (
@@ -139,6 +157,16 @@ def _reduced_syntax(value: Any) -> tuple | None:
     if kind is getattr(builtins, "sentinel", None) and value.__module__ == "__main__":  # and so would this
         return kind, (value.__name__,)
     return None
+
+
+def _can_be_evaluated(value: Any) -> bool:
+    """Return whether the parts of a `type` alias or a type parameter, which Python evaluates lazily, are defined."""
+    try:
+        for name in ("__value__", "__bound__", "__constraints__", "__default__"):
+            getattr(value, name, None)
+    except NameError:
+        return False
+    return True
 
 
 def _with_readable_annotations(function: FunctionType) -> FunctionType:

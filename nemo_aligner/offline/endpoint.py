@@ -13,6 +13,7 @@ from typing import Any
 from nemo_aligner.common.log import log
 from nemo_aligner.data.chat.completion import Completion
 from nemo_aligner.data.chat.messages import tools_of
+from nemo_aligner.data.nlp.prompt_forms import opening_token, rendered_twice
 from nemo_aligner.data.nlp.template_columns import check_documents_are_sent
 from nemo_aligner.data.rollout import NO_TOKENS, Prompt, Rollout
 from nemo_aligner.distributed.workers.failure import Failure, failed
@@ -107,6 +108,8 @@ class Endpoint:
 
     def prompt(self, index: int, record: dict) -> Prompt | str:
         check_documents_are_sent(record)
+        if "messages" in record and opening_token(record["messages"][-1]["content"]):
+            raise rendered_twice()
         return Prompt(NO_TOKENS, index, record) if record.get("text") != "" else "are left out: they are empty"
 
     def begin_rollouts(

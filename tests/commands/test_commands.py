@@ -397,4 +397,4 @@ def test_score_reads_a_named_sheet(invoke):
     for row in (["question", "answer", "response"], ["2 + 2?", 4, "So it is 4."]):
         sheet.append(row)
     book.save("book.xlsx")
-    assert "reward 1.000" in invoke("score", "book.xlsx:Answers", "--reward", "math", "--output", "out.jsonl").output
+    assert "reward 1.000" in run("score", "book.xlsx:Answers", "--reward", "math", "--output", "out.jsonl")

@@ -264,3 +264,14 @@ def test_several_text_parts_are_joined_with_a_warning(texts, num_warnings, log_l
     message = {"role": "user", "content": [{"type": "text", "text": text} for text in texts]}
     assert with_prompt({"messages": [message]})["messages"] == [{"role": "user", "content": "1230"}]
     assert sum("several text parts" in line for line in log_lines) == num_warnings
+
+
+@pytest.mark.parametrize(
+    ("row", "prompt"),
+    [
+        ({"q": "It is late. Why?", "context": "It is late."}, "It is late. Why?"),
+        ({"q": "2 ^ n", "input": "2"}, "2 ^ n\n\n2"),
+    ],
+)
+def test_a_mapped_question_gets_the_parts_that_it_lacks(row, prompt):
+    assert with_prompt(row, RecordForm((("messages", "q"),)))["messages"][0]["content"] == prompt

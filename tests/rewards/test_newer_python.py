@@ -25,6 +25,11 @@ PROGRAMS = {
         "import dataclasses\n@dataclasses.dataclass\nclass A:\n b: B | None = None\nclass B: pass\n"
         "def size(x):\n return A().b or len(x)",
     ),
+    "alias and bound for type checkers": (
+        14,
+        "type Size = int | Missing\ndef size[T: Missing](x: T) -> Size:\n return len(x)",
+    ),
+    "lazy import that is not installed": (15, "lazy import nowhere\ndef size(x):\n return len(x) or nowhere.size"),
     "template string": (14, "TEXT = t'{1}{2}'\ndef size(x):\n return len(TEXT.values)"),
     "lazy import": (
         15,

@@ -10,6 +10,7 @@ from nemo_aligner.data.nlp.chats import as_chat, is_chat, is_chat_in_json, is_va
 from nemo_aligner.data.nlp.choices import has_options, may_be_option, options_of, right_option, with_options
 from nemo_aligner.data.nlp.columns import MISSING, find, longest_text, names_in, parsed
 from nemo_aligner.data.nlp.structured_values import is_data
+from nemo_aligner.errors import ConfigError
 
 CHATS = ("prompt", "messages", "conversations", "conversation", "chat", "dialogue", "chosen")
 _QUESTIONS = (
@@ -112,6 +113,14 @@ def _check_text_has_question(known: dict, question: str | None) -> None:
 def opening_token(text: str) -> str | None:
     """The control token with which a text begins, if it is a chat in one of the usual templates."""
     return found[1] if (found := _RENDERED.match(text)) else None
+
+
+def rendered_twice() -> ConfigError:
+    """Return the error for a chat whose last message is a rendered chat itself."""
+    return ConfigError(
+        "the last message is in a chat template already, and would be put into the model's; remove that markup, or to "
+        "use the message alone as it is, pass --columns '{text: COLUMN.N.content}' with its index as N"
+    )
 
 
 def without_second_template(reading: Reading, record: dict, marks: AnswerMarks | None = None) -> Reading:
@@ -246,7 +255,10 @@ def with_its_parts(reading: Reading, record: dict, first_choice: int | None, map
         return reading
     known = _with_nested_question({key: value for key, value in record.items() if value is not None})
     if mapped is not None:
-        question, parts = _joined({**known, mapped: question}, mapped)
+        # A prepared prompt has its passage already. A single word may be in it by chance.
+        held = [key for key, text in known.items() if isinstance(text, str) and " " in text and text in question]
+        lacking = {key: value for key, value in known.items() if key not in held}
+        question, parts = _joined({**lacking, mapped: question}, mapped)
         used = ("messages", *(part for part in parts if part != mapped))
         reading = replace(reading, prompt=as_chat(question), columns=used)
     try:

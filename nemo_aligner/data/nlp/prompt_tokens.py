@@ -13,7 +13,7 @@ from nemo_aligner.data.chat.template import has_chat_template, template_of
 from nemo_aligner.data.chat.tokens import decode, encode
 from nemo_aligner.data.nlp.columns import columns_flag
 from nemo_aligner.data.nlp.original_columns import user_columns
-from nemo_aligner.data.nlp.prompt_forms import opening_token
+from nemo_aligner.data.nlp.prompt_forms import opening_token, rendered_twice
 from nemo_aligner.data.nlp.prompt_records import RecordForm, check_raw_text
 from nemo_aligner.data.nlp.template_columns import check_columns_are_passed
 from nemo_aligner.errors import ConfigError
@@ -89,10 +89,7 @@ def is_whole_prompt(record: dict, tokenizer: Any) -> bool:
         return is_question and isinstance(record.get("prompt"), str) and record["prompt"] in last["content"]
     is_own = template_of(tokenizer).has_rendered(last["content"])
     if (is_own and not is_question) or (not is_own and opening_token(last["content"])):
-        raise ConfigError(
-            "the last message is in a chat template already, and would be put into the model's; remove that markup, "
-            "or to use the message alone as it is, pass --columns '{text: COLUMN.N.content}' with its index as N"
-        )
+        raise rendered_twice()
     return is_own
 
 

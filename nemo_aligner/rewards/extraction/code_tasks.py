@@ -12,7 +12,7 @@ from nemo_aligner.rewards.extraction.fences import code_blocks
 
 FUTURE_IMPORT = re.compile(r"^from __future__ import .*$", re.MULTILINE)  # only valid at the start of a module
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom, ast.Assign)
-_IMPORT = re.compile(r"^(?:from \S+ )?import .+", re.MULTILINE)
+_IMPORT = re.compile(r"^(?:from \S+ )?import (?:\([^()]*\)|.+)", re.MULTILINE)
 _INDENTED = re.compile(r"[\r\n]*[ \t]+\S")
 _FENCE = re.compile(r"```[\w+.-]*[ \t]*(?:\r?\n|\Z)")
 _TOP_LEVEL = re.compile(r"^(?=[^\s#])", re.MULTILINE)
@@ -128,7 +128,7 @@ def with_earlier_names(code: str, earlier_blocks: Sequence[str]) -> str:
             lines = [ast.unparse(statement)]
         elif isinstance(statement, (ast.Assign, ast.AnnAssign)) and names & (used - bound) and "*" not in bound:
             lines, used = [ast.unparse(statement)], used | _used_names([statement])
-        taken[:0] = map(_guarded, lines)
+        taken[:0] = [f"try:\n    {line}\nexcept Exception:\n    pass" for line in lines]
     return "\n".join([*taken, FUTURE_IMPORT.sub("", code)]) if taken else code
 
 
@@ -179,18 +179,11 @@ def preamble(record: Mapping, question: str) -> str:
 
 
 def with_row_imports(code: str, record: Mapping, question: str) -> str:
-    """Return a solution after the imports in its question, its starter code and the setup of its tests.
-
-    An import that fails is ignored, since the solution may not need it.
-    """
+    """Return a solution after the imports that it needs from its question, its starter code and its tests' setup."""
     provided = "\n".join([question, str(record.get("starter_code") or ""), with_setup("", record)])
-    lines = [line for line in _IMPORT.findall(provided) if required_modules(line) - {"solution", "__future__"}]
-    guarded = [_guarded(line) for line in dict.fromkeys(lines)]
-    return "\n".join([*guarded, FUTURE_IMPORT.sub("", code)]) if guarded else code
-
-
-def _guarded(line: str) -> str:
-    return f"try:\n    {line}\nexcept Exception:\n    pass"
+    found = [statement for text in _IMPORT.findall(provided) for statement in statements(text)]
+    imports = [ast.unparse(statement) for statement in found if _modules_of([statement]) - {"solution"}]
+    return with_earlier_names(code, imports)
 
 
 def with_setup(tests: str, record: Mapping) -> str:

@@ -55,8 +55,8 @@ def is_list_as_text(answer: object) -> bool:
 def one_or_several(answer: object, meaning: str) -> ValueError:
     """Return the error that asks how to read an ambiguous reference. `meaning` says how several answers are graded."""
     return ValueError(
-        f"the reference {answer!r:.60} may be one answer, or several, {meaning}; give --kwargs "
-        "'{several_answers: true}' for several, or '{several_answers: false}' for one"
+        f"the reference {answer!r:.60} may be one answer, or several, {meaning}; after its --reward, give "
+        "--kwargs '{several_answers: true}' for several, or '{several_answers: false}' for one"
     )
 
 

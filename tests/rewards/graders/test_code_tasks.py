@@ -108,3 +108,9 @@ def test_tests_may_use_the_helpers_and_the_star_imports_of_a_preamble():
     record = {"query": "Return the last item.", "prompt": preamble, "entry_point": "Solution().f", "test": test}
     solutions = [f"class Solution:\n    def f(self, items):\n        return items[{index}]" for index in (-1, 0)]
     assert rewards(record, *solutions) == [1, 0]
+
+
+@pytest.mark.parametrize("shown", ["from math import *", "import this", "import sys; print(sys.stdin.read())"])
+def test_code_in_the_question_changes_no_solution_that_does_not_need_it(shown):
+    record = {"question": f"Fix this:\n{shown}", "tests": [{"input": "8", "output": "8"}]}
+    assert rewards(record, "print(pow(int(input()), 1))", "pass") == [1, 0]
