@@ -128,7 +128,7 @@ model: # keys that are not listed here come from the checkpoint's own config
     # leave out the rows of an epoch that fill no whole step. SFT (data_impl=rollouts) chooses false, and trains on them
     # in a smaller step
     drop_last: true
-    columns: null # dataset column mapping, such as {question: title, answer: solution}
+    columns: null # dataset column mapping, such as {messages: question, answer: solution}
     # the labels of a classification dataset, as in --labels, or none; null: megatron-rs train finds them in the data
     labels: null
     label_set: null # written by megatron-rs train: the labels that it has found, with their column and counts

@@ -118,7 +118,7 @@ class Flags:
         replaces=("model.data.data_prefix", "model.data.validation_impl", *SPLIT), metavar="PATH",
     )
     columns: str | None = flag(
-        None, "Data", "Dataset column mapping, as YAML: '{question: title, answer: label}'",
+        None, "Data", "Dataset column mapping, as YAML: '{messages: question, answer: label}'",
         commands=_ALL, replaces=("model.data.columns",), metavar="YAML",
     )
     labels: str | None = flag(

@@ -54,7 +54,7 @@ class DataSettings(OpenSection):
         "and trains on them in a smaller step",
     )
     columns: dict[str, str] | None = Field(
-        None, description="dataset column mapping, such as {question: title, answer: solution}"
+        None, description="dataset column mapping, such as {messages: question, answer: solution}"
     )
     labels: Any = Field(
         None,

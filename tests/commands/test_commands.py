@@ -390,7 +390,7 @@ def test_the_report_of_a_run(run):
     assert '"note": "trained on"' in Path("run/report.html").read_text()
 
 
-def test_score_reads_a_named_sheet(invoke):
+def test_score_reads_a_named_sheet(run):
     book = openpyxl.Workbook()
     book.active.append(["notes"])
     sheet = book.create_sheet("Answers")

@@ -318,7 +318,7 @@ FOREIGN = "[INST] one [/INST]"
     [
         ({"text": FOREIGN}, "another model's chat template.*{text: text}", "text"),
         ({"prompt": FOREIGN}, "another model's chat template.*{text: prompt}", "prompt"),
-        ({"prompt": user(FOREIGN)}, "another model's chat template.*COLUMN.0.content", "prompt.0.content"),
+        ({"prompt": user(FOREIGN)}, "another model's chat template.*{text: prompt.0.content}", "prompt.0.content"),
         ({"chat": [*user("a"), {"role": "assistant", "content": "b"}, *user(FOREIGN)]}, "already", "chat.2.content"),
     ],
 )

@@ -24,6 +24,7 @@ from nemo_aligner.common.log import log
 from nemo_aligner.data.files import json_lines
 from nemo_aligner.data.files.records import RecordFile
 from nemo_aligner.data.files.sources import find_files
+from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.errors import ConfigError
 
 ROWS = [{"text": "grüße", "answer": 4}, {"text": "", "answer": None}, {"text": "last", "answer": 6}]
@@ -373,7 +374,12 @@ def test_an_excel_cell_is_read_only_if_its_value_is_what_it_shows(tmp_path, valu
         assert list(RecordFile(path)) == [{"question": "?", "answer": text}]
         return
     with pytest.raises(ConfigError, match="cell B2, in the column 'answer'"):
-        RecordFile(path)
+        RecordForm().open(path)
+    book.active["B1"] = "cost"
+    book.save(path := tmp_path / "other_column.xlsx")
+    assert list(RecordForm().open(path)) == [{"question": "?"}]
+    with pytest.raises(ConfigError, match="cell B2, in the column 'cost'"):
+        RecordForm((("answer", "cost"),)).open(path)
 
 
 @pytest.mark.parametrize("is_calculated", [True, False])
@@ -387,7 +393,7 @@ def test_a_formula_that_gives_0_counts_only_in_a_calculated_workbook(tmp_path, i
         for name in written.namelist():
             copy.writestr(name, re.sub(rb"<v ?/>|<v></v>", b"<v>0</v>", written.read(name)))
     with contextlib.nullcontext() if is_calculated else pytest.raises(ConfigError, match="without a saved result"):
-        assert RecordFile(tmp_path / "zero.xlsx")[0]["answer"] == "0"
+        assert RecordForm().open(tmp_path / "zero.xlsx")[0]["answer"] == "0"
 
 
 def test_excel_cells_are_read_as_they_show_and_hidden_sheets_are_left_out(tmp_path):

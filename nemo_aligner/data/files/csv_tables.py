@@ -53,6 +53,11 @@ def table_of(content: Content, rows: Iterator[Row], num_above: int, empty_rows: 
     return TableRecords(MemoryBlocks(content, batches), np.asarray(numbers, np.int64), empty_rows)
 
 
+def column_name(cell: str) -> str:
+    """Return the name that a cell of the header gives its column."""
+    return cell.replace("\u00a0", " ").strip()
+
+
 def _is_mmlu_row(cells: list[str]) -> bool:
     """Whether a first row is a question with four choices and a letter, and not a header that ends with A to D."""
     is_header = any(cell.strip().lower() in ("question", "answer") for cell in cells[:2]) or cells[2:] == [*"ABCD"]
@@ -96,7 +101,7 @@ def _check_is_no_fence(row: Row) -> None:
 def _named_columns(header: list[str], batches: list[list[pa.Array]]) -> dict[str, int]:
     """The number of each column by its name. One without a name is left out if it is empty, or else numbered."""
     named: dict[str, int] = {}
-    for column, name in enumerate(cell.replace("\u00a0", " ").strip() for cell in header):
+    for column, name in enumerate(map(column_name, header)):
         is_empty = (not name or name in named) and not any(any(batch[column].to_pylist()) for batch in batches)
         if is_empty:
             continue

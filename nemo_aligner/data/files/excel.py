@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from nemo_aligner.data.files.csv_rows import num_above_header
-from nemo_aligner.data.files.csv_tables import table_of
+from nemo_aligner.data.files.csv_tables import column_name, table_of
 from nemo_aligner.data.files.excel_cells import problem_of, text_of
 from nemo_aligner.data.files.tables import TableRecords
 from nemo_aligner.data.files.unpacking import Content
@@ -18,6 +18,8 @@ _UNCALCULATED = re.compile(rb'fullCalcOnLoad="(1|true)"')
 
 def read_excel(content: Content, name: str | None) -> TableRecords:
     """Return the records of the sheet `name`, or of the only visible sheet with content.
+
+    A column with a cell that cannot be read is left out; see `TableRecords.unreadable`.
 
     Raises:
         ValueError: with the problem and its fix.
@@ -41,7 +43,7 @@ def read_excel(content: Content, name: str | None) -> TableRecords:
         line, header = rows[num_above]
         last_line = table.line(len(table) - 1)
         end = last_line if last_line < rows[-1][0] else len(cells)  # a row of totals is not read
-        _check_cells(cells[line:end], header, sheet, is_uncalculated)
+        table.leave_out(_problems(cells[line:end], header, sheet, is_uncalculated))
     return table
 
 
@@ -82,14 +84,16 @@ def _chosen(book: Any, name: str | None, path: str) -> Any:
     raise ValueError(f"{problem}; name one after the file, as in {shlex.quote(f'{path}:{names[0]}')}")
 
 
-def _check_cells(rows: Iterable[Any], header: list[str], formulas: Any, is_uncalculated: bool) -> None:
-    """Raise ValueError, with its column, for the first data cell whose text would not be what the user meant."""
+def _problems(rows: Iterable[Any], header: list[str], formulas: Any, is_uncalculated: bool) -> dict[str, str]:
+    """Describe the first cell of each column whose text would not be what the user meant, by the column's name."""
+    problems: dict[str, str] = {}
     for row in rows:
         for cell in row:
             is_formula = formulas.cell(cell.row, cell.column).data_type == "f"
             if problem := problem_of(cell, is_formula, is_uncalculated):
-                column = "".join(header[cell.column - 1 : cell.column])
-                raise ValueError(f"cell {cell.coordinate}, in the column {column!r}, {problem}")
+                name = column_name("".join(header[cell.column - 1 : cell.column])) or f"column {cell.column}"
+                problems.setdefault(name, f"cell {cell.coordinate}, in the column {name!r}, {problem}")
+    return problems
 
 
 def _fill_merged_cells(rows: dict[int, list[str]], ranges: Iterable[Any]) -> None:

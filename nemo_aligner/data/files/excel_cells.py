@@ -7,7 +7,7 @@ from typing import Any
 # Colors, padding and the brackets of a negative number change no digit.
 _DECORATION = re.compile(r"\[[A-Za-z]+\d*\]|[_*].|\\?[ ()]")
 _PLAIN_NUMBER = re.compile(r"[#,]*0?(?:\.([0#]+))?")
-_AS_CSV = "save the sheet as CSV UTF-8, which has each cell as it is shown, or delete that column"
+_AS_CSV = "save the sheet as CSV UTF-8, which has each cell as it is shown"
 
 
 def text_of(cell: Any) -> str:
@@ -29,7 +29,7 @@ def problem_of(cell: Any, is_formula: bool, is_uncalculated: bool) -> str | None
         is_uncalculated: the workbook asks to be calculated when it is opened, so a 0 may only hold a result's place.
     """
     if cell.data_type == "e":
-        return f"has the error {cell.value}; correct it, or delete its row or that column"
+        return f"has the error {cell.value}; correct it, or delete its row"
     has_no_result = cell.data_type == "n" and (cell.value is None or (is_uncalculated and cell.value == 0))
     if is_formula and has_no_result:
         return "has a formula without a saved result; recalculate and save the file in a spreadsheet program"

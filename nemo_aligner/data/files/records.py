@@ -92,6 +92,12 @@ class RecordFile(Sequence):
         return tuple(name for name in names if self._names is None or name in self._names)
 
     @property
+    def unreadable(self) -> dict[str, str]:
+        """The columns that are left out because of a cell, each with that cell's place, its problem and the fix."""
+        tables = ((version.path, getattr(records, "unreadable", {})) for version, records in self._files)
+        return {name: f"{path}: {problem}" for path, problems in tables for name, problem in problems.items()}
+
+    @property
     def fingerprint(self) -> list[list[int]]:
         """Size and checksum of each file, which tell a later process whether it has changed."""
         return [version.fingerprint for version, _ in self._files]

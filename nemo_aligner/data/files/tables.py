@@ -37,12 +37,18 @@ class TableRecords:
         with blocks.content.open() as file:
             self.num_bytes = file.seek(0, 2)
         self._ends = list(accumulate(blocks.lengths))
+        self.unreadable: dict[str, str] = {}
         self._unlabelled: dict[str, list[int]] = {}
         has_bytes = [field.name for field in blocks.schema if not self._is_usable(field)]
         if has_bytes:
             warn_once(f"{blocks.content.path}: binary columns are skipped: {', '.join(has_bytes)}")
         self.columns = tuple(name for name in blocks.schema.names if name not in has_bytes)
         self._readers = {field.name: _reader(field.type) for field in blocks.schema}
+
+    def leave_out(self, problems: dict[str, str]) -> None:
+        """Stop reading the columns that have a problem, and keep the problems as `unreadable`."""
+        self.unreadable = problems
+        self.columns = tuple(name for name in self.columns if name not in problems)
 
     def _is_usable(self, field: pa.Field) -> bool:
         if not _any_type(field.type, _is_binary):

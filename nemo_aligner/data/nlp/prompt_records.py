@@ -118,6 +118,10 @@ class RecordForm:
     def open(self, path: str) -> RecordFile:
         """Return the rows of a file that are read in this form. Raises ConfigError as `RecordFile` does."""
         file = RecordFile(path, self.encoding, self.delimiter)
+        for name, problem in file.unreadable.items():
+            if name in columns_to_check([name], self) or name.lower() in (*RESPONSE_KEYS, *_SYSTEM):
+                raise ConfigError(problem)
+            warn_once(f"{problem}; until then, the column is left out")
         file = file if self.labelled_column is None else file.labelled(self.labelled_column)
         if not self.every_turn:
             return file

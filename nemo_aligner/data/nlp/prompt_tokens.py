@@ -55,11 +55,13 @@ def check_own_template(record: dict, tokenizer: Any, form: RecordForm) -> None:
     token = None if "messages" in record or "text" in dict(form.columns) else opening_token(record["text"])
     if token is None or not has_chat_template(tokenizer) or template_of(tokenizer).writes(token):
         return
-    columns = (name for name, value in user_columns(record).items() if name != "text" and value == record["text"])
+    columns = [name for name, value in user_columns(record).items() if name != "text" and value == record["text"]]
+    fix = columns_flag(form.columns, text=columns[0] if columns else "text")
+    if not columns:
+        fix += " for a column text, or '{text: prompt.0.content}' for the only message of a chat under prompt"
     raise ConfigError(
         f"the prompt begins with {token}, so it is in another model's chat template; give the chat as a list of plain "
-        f"messages, or to keep that markup, pass {columns_flag(form.columns, text=next(columns, 'text'))} (for the "
-        "only message of a chat, name COLUMN.0.content)"
+        f"messages, or to keep that markup, pass {fix}"
     )
 
 

@@ -6,7 +6,8 @@ from nemo_aligner.rewards.extraction.values import ValueMatcher
 
 VECTOR_IN_PROSE = re.compile(r"\[\[.*\]\]|\[[^\[\]]*,[^\[\]]*\]|\([^()]*,[^()]*\)")
 _SPACING = re.compile(r"\\left|\\right|\\[,;!]|\$")
-_NAME = re.compile(r"^[^=!<>,]{1,20}= *")
+_NAME = re.compile(r"^(?:\([\w ,]+\) *|[^=!<>,]{1,20})= *")
+_BETWEEN_ENTRIES = re.compile(r",? *(?:\\text\{ *and *\}| and )|,")
 _ENVIRONMENT = re.compile(r"[(\[]?\s*\\begin\{([pb]?matrix|array)\}(?:\{[clr]+\})?(.*)\\end\{\1\}\s*[)\]]?", re.DOTALL)
 _BETWEEN_ROWS = re.compile(r"(?<=[\])])\s*,\s*(?=[\[(])")
 _BRACKETS = {"[": "]", "(": ")", r"\langle": r"\rangle"}
@@ -17,7 +18,7 @@ def is_vector(text: str, reference: list, tolerance: float) -> bool:
 
     A list may be written as a row or as a column. `tolerance` is the absolute error that an entry may have.
     """
-    rows = _rows(_NAME.sub("", _SPACING.sub("", text).strip(" .\n")))
+    rows = _rows(_NAME.sub("", _SPACING.sub("", text).strip(" .*\n")))
     is_matrix = isinstance(reference[0], list)
     if not is_matrix and all(len(row) == 1 for row in rows):
         rows = [[entry for (entry,) in rows]]
@@ -32,7 +33,7 @@ def is_vector(text: str, reference: list, tolerance: float) -> bool:
 def _rows(text: str) -> list[list[str]]:
     if environment := _ENVIRONMENT.fullmatch(text):
         return [row.split("&") for row in environment[2].split("\\\\") if row.strip()]
-    return [_within_brackets(row).split(",") for row in _BETWEEN_ROWS.split(_within_brackets(text))]
+    return [_BETWEEN_ENTRIES.split(_within_brackets(row)) for row in _BETWEEN_ROWS.split(_within_brackets(text))]
 
 
 def _within_brackets(text: str) -> str:

@@ -106,7 +106,7 @@ class Signature:
         if isinstance(nested := record.get("reward_model"), dict):
             record = {**nested, **record}
         plurals = {
-            name: record[key] for name, key in VERL_PLURALS.items() if key in record and name in self.parameters.keys
+            name: record[key] for name, key in VERL_PLURALS.items() if key in record and not self.parameters.takes_one
         }
         return {**plurals, **record}
 

@@ -165,7 +165,8 @@ def _chooses(reply: Reply, right: str, options: Mapping[str, str]) -> float:
 
     stated = stated_answers(reply.said, matcher.has_candidate)
     if stated and not any(map(holds_option, stated)):  # a box may hold a result on the way
-        stated = stated_answers(after_markers(reply.said), matcher.has_label) or stated
+        rest = after_markers(reply.said).partition("?")[0]  # a base model goes on with questions of its own
+        stated = stated_answers(rest, matcher.has_label) or stated
     spelled_out = option_with_text(stated[-1] if stated else reply.said, offered)
     if spelled_out is not None and (spelled_out != right or not stated):  # other stated answers may contradict it
         return float(reply.is_finished and spelled_out == right)

@@ -57,6 +57,7 @@ def test_strict_and_texts_without_alternatives_need_no_question():
     [
         ([1, 2], ["[1, 2]", "(1, 2)", "1, 2", "x=1, y=2"], ["[2, 1]", "2, 1", "1", "[1, 2, 2]", "(1,2]", "1,2!"]),
         ([1, 2], [r"\langle 1,2\rangle", r"v = \begin{bmatrix}1\\2\end{bmatrix}"], ["v != (1,2)"]),
+        ([1, 2], ["(x, y) = (1, 2)", r"x = 1 \text{ and } y = 2"], ["(x, y) = (2, 1)"]),
         ([2, 2], ["[2, 2]"], ["2"]),
         ([0.5, -1.0], [r"[\frac{1}{2}, -1]"], ["[0.5, 1]"]),
         ([[1, 2], [3, 4]], [r"\begin{pmatrix}1&2\\3&4\end{pmatrix}"], ["[[3, 4], [1, 2]]", "[1, 2, 3, 4]"]),
@@ -87,8 +88,10 @@ def test_only_a_box_with_an_option_outranks_a_final_label():
     assert rewards(MultipleChoice(), "B", *responses) == [1, 0, 0]
     assert rewards(ExactMatch(), "B", responses[1]) == [0]
     assert rewards(MultipleChoice(), "B", r"I thought the answer is B. But computing gives \boxed{17}") == [0]
+    assert rewards(MultipleChoice(), "B", "\\boxed{None}\n\nQuestion: Which is 3 + 3?\nAnswer: B") == [0]
 
 
 def test_a_vector_in_prose():
+    assert rewards(MathAnswer(), [1, 2], "The answer is **(1, 2)**.") == [1]
     responses = "The vector is (2, 2).", "2, 2", "So we get 2.", "It is not (2, 2).", "(2, 2) or (3, 2)"
     assert rewards(MathAnswer(), [2, 2], *responses) == [1, 1, 0, 0, 0]
