@@ -4,6 +4,7 @@ import errno
 import io
 import json
 import os
+import shutil
 import signal
 import sys
 import tarfile
@@ -82,7 +83,7 @@ class Command:
             (self._control / "accepted").touch()
 
         claim.Claim.accept = accept_and_tell
-        training._train, train._write_folder = _train, _write_folder
+        training._train, train._write_output = _train, _write_output
         train.mention_precision = lambda export, trained, rounding: None  # the stand-in has no real config.json
         train.has_same_weights = lambda export, trained: False
         training.create_trainer = lambda cfg, key: SimpleNamespace(tracked_settings={})
@@ -153,7 +154,10 @@ def _train(config, for_nemo, trainer, user_code, supervisor, hosts, disk):
     return True
 
 
-def _write_folder(run, settings, base, precision, folder):
+def _write_output(run, settings, base, precision, folder):
+    if folder.suffix == ".nemo":
+        shutil.copyfile(run.archive, folder)
+        return
     folder.mkdir()
     for name in ("config.json", "shard-1", "shard-2"):
         (folder / name).write_text(json.dumps(weights_of(run.archive)))

@@ -30,8 +30,8 @@ def write_archive(source: Path, target: Path, parts: PromptParts) -> None:
 
 def _without_data(recorded: SharedPrompt, of_flags: SharedPrompt) -> SharedPrompt:
     """Return the record without the data's text. A new obstacle keeps `--with-prompt` from exporting only a part."""
-    obstacles = dict.fromkeys(recorded.obstacles, _LEFT_OUT)
-    shared = replace(recorded, obstacles=obstacles, remarks=dict.fromkeys(recorded.remarks, _LEFT_OUT))
+    obstacles = dict(recorded.obstacles)
+    shared = replace(recorded, obstacles=obstacles)
     if recorded.system not in (None, of_flags.system):
         shared = replace(shared, system=f"({_LEFT_OUT})")
         obstacles["the data's system message"] = _LEFT_OUT
