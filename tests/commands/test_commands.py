@@ -198,6 +198,9 @@ def test_kept_responses_are_compared_prompt_by_prompt(run):
     assert f"first, reward 1: '{'a' * 10}'\n    second, reward 3: '{'a' * 30}'" in shown
     assert "reward_old" not in Path("compared/first.jsonl").read_text()
     assert '"rewards": [1.5, 3.0]' in Path("compared/report.html").read_text()
+    alone = run("evaluate", "first.jsonl", "--prompts", "prompts.jsonl", "--reward", "rewards.py:length")
+    assert "example" not in shown and alone.count("example    'the quick brown fox") == 3
+    assert f"response '{'b' * 40}'   reward 4" in alone
     assert run("report", "compared").splitlines()[0] in shown
     result = CliRunner().invoke(app, [*arguments, "--reward", "rewards.py:length"])
     assert result.exit_code == 2 and "compared exists; give another --output" in result.output

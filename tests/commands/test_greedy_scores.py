@@ -47,10 +47,11 @@ def test_a_resumed_run_keeps_its_choice(invoke, tiny_nemo, saved):  # noqa: F811
 def test_greedy_validation_equals_transformers_and_changes_no_weight(invoke, tiny_hf):  # noqa: F811
     Path("mine.py").write_text(
         "import random\ngenerator = random.Random(0)\n"
-        "def length(responses):\n    return [generator.random() for _ in responses]\n"
+        "def length(responses):\n    return [{'score': generator.random(), 'exact': 0.25} for _ in responses]\n"
     )
     command = "train", tiny_hf, *DATA, "--max-steps", 2, "--max-length", 4, "--train-on-truncated", "--batch-size", 4
-    assert re.search(r"\ngreedy +0\.\d+ ± ", in_a_process(*command, "--run", "on/tiny"))
+    printed = in_a_process(*command, "--run", "on/tiny")
+    assert re.search(r"\ngreedy +0\.\d+ ± ", printed) and re.search(r"\ngreedy/exact +0\.250", printed)
     assert "\ngreedy " not in in_a_process(*command, "--run", "off/tiny", "trainer.rs.val_greedy=False")
     torch.testing.assert_close(weights(Path("on/tiny")), weights(Path("off/tiny")), rtol=0, atol=0)
     model, tokenizer = AutoModelForCausalLM.from_pretrained(tiny_hf), AutoTokenizer.from_pretrained(tiny_hf)

@@ -3,7 +3,7 @@
 A model's responses are in `<name>.jsonl`, in the format of a run's log.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pandas as pd
@@ -88,7 +88,7 @@ def scores(models: Mapping[str, pd.DataFrame], notes: Mapping) -> tuple[str, pd.
 
 
 def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = None) -> None:
-    """Print an evaluation's scores, the differences between its models, and the responses that differ most.
+    """Print an evaluation's scores, the differences between its models, and a few of their responses.
 
     Nothing is printed if the folder holds no evaluation.
 
@@ -117,6 +117,8 @@ def print_evaluation(folder: Path, models: Mapping[str, pd.DataFrame] | None = N
             show(line, console)
     first, *others = models
     num_examples = _NUM_EXAMPLES if len(models) <= MODELS_SIDE_BY_SIDE else 0
+    for line in () if others else _examples(models[first]):
+        show(line, console)
     for name in others:
         for line in _changed(first, models[first], name, models[name], num_examples):
             show(line, console)
@@ -140,14 +142,32 @@ def typical_examples(heldout: pd.DataFrame) -> Iterator[str]:
         for rollouts in (before, after)
     )
     ranked = [prompt for prompt in ranked if old[prompt] != new[prompt]] or ranked[:1]
-    num_shown = min(_NUM_EXAMPLES, len(ranked))
-    for prompt in (ranked[(2 * number + 1) * len(ranked) // (2 * num_shown)] for number in range(num_shown)):
+    for prompt in _evenly_spaced(ranked):
         rows = pd.concat([of[of.prompt == prompt] for of in (before, after)])
         texts = list(texts_of(rows))
         yield Verbatim(f"example    {_short(question_of(texts[0][0]))}")
         for name, reward, (_, response, *_) in zip(("before", "after"), rows.reward, texts, strict=True):
-            score = "unscored" if pd.isna(reward) else f"reward {reward:.3g}"
-            yield Verbatim(f"  {name:9}{_short(response)}   {score}")
+            yield _response_line(name, response, reward)
+
+
+def _examples(rollouts: pd.DataFrame) -> Iterator[str]:
+    """Yield the lines for a few prompts, each with its first response, evenly spaced in the order of their rewards."""
+    ranked = rollouts.drop_duplicates("prompt").sort_values("reward", ascending=False, kind="stable")
+    rows = ranked.iloc[_evenly_spaced(range(len(ranked)))]
+    yield ""
+    for reward, (prompt, response, *_) in zip(rows.reward, texts_of(rows), strict=True):
+        yield Verbatim(f"example    {_short(question_of(prompt))}")
+        yield _response_line("response", response, reward)
+
+
+def _evenly_spaced(ranked: Sequence[int]) -> list[int]:
+    num_shown = min(_NUM_EXAMPLES, len(ranked))
+    return [ranked[(2 * number + 1) * len(ranked) // (2 * num_shown)] for number in range(num_shown)]
+
+
+def _response_line(name: str, response: str, reward: float) -> str:
+    score = "unscored" if pd.isna(reward) else f"reward {reward:.3g}"
+    return Verbatim(f"  {name:9}{_short(response)}   {score}")
 
 
 def _changed(first: str, before: pd.DataFrame, second: str, after: pd.DataFrame, num_examples: int) -> Iterator[str]:

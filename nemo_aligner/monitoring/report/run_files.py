@@ -57,7 +57,7 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     Columns are the names in a line of the log; `prompt` is the prompt's index. Texts are left out, as they may be
     large; `texts_of` fetches them. The split "val" also has the columns of `with_labels` and, if the run has
     validated greedily, the column `greedy`: the reward of the greedy response to that prompt at that step, or NaN.
-    With several rewards, `greedy_<name>` has the same for each.
+    The columns of several rewards, and of a reward's own values, have such a twin too.
     """
     return read_log(run / "rollouts", split)
 
@@ -76,7 +76,7 @@ def read_log(folder: Path, split: str) -> pd.DataFrame:
     if split != "val":
         return rollouts
     if not (greedy := read_log(folder, GREEDY)).empty:
-        names = {name: name.replace("reward", GREEDY, 1) for name in reward_names(greedy) if _DETAIL not in name}
+        names = {name: name.replace("reward", GREEDY, 1) for name in reward_names(greedy)}
         means = greedy.groupby(["step", "prompt"])[[*names]].mean().rename(columns=names)
         rollouts = rollouts.join(means, on=["step", "prompt"])
     return with_labels(rollouts, labels)
