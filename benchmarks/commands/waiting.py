@@ -82,11 +82,16 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as folder:
             for name, value in time_calls(checkout.resolve(), Path(folder), arguments.model, arguments.no_training):
                 seconds[name][checkout].append(value)
+    print_medians(seconds, arguments.checkouts[0])
+
+
+def print_medians(seconds: dict[str, dict[Path, list[float]]], first: Path) -> None:
+    """Print each call's median for each checkout, and its ratio to that of the `first`."""
     for name, by_checkout in seconds.items():
-        baseline = statistics.median(by_checkout[arguments.checkouts[0]])
+        baseline = statistics.median(by_checkout[first])
         for checkout, values in by_checkout.items():
-            median, all_runs = statistics.median(values), " ".join(f"{value:.1f}" for value in values)
-            print(f"{name:20} {checkout}: median {median:5.1f} s, ratio {median / baseline:.2f}   ({all_runs})")
+            median, all_runs = statistics.median(values), " ".join(f"{value:.2f}" for value in values)
+            print(f"{name:30} {checkout}: median {median:6.2f} s, ratio {median / baseline:.2f}   ({all_runs})")
 
 
 if __name__ == "__main__":

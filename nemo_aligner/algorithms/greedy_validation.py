@@ -39,6 +39,12 @@ class GreedyValidation:
     monitor: Monitor
     inference: Callable[[], AbstractContextManager[None]]
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the current step's validation has a greedy counterpart."""
+        step = self.position.step
+        return self.position.loop_settings.val_greedy and (step == 0 or step >= self.position.max_steps)
+
     def run(self, batches: list[list[Prompt]] | None) -> None:
         """Do what is due after a validation. Collective over the job.
 
@@ -46,7 +52,7 @@ class GreedyValidation:
             batches: this replica's validation prompts; None if the validation needs no greedy counterpart.
         """
         step, is_over = self.position.step, self.position.step >= self.position.max_steps
-        if batches is not None and self.position.loop_settings.val_greedy and (is_over or step == 0):
+        if batches is not None and self.is_due:
             self.monitor.progress.begin("greedy validation")
             params = {**self.model.val_sampling_params, "use_greedy": True}
             with torch.no_grad(), self.inference(), self.model.sampling_by(params):

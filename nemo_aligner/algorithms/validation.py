@@ -1,5 +1,6 @@
 """Validation: sampling or measuring the validation set, logging the result, and early stopping."""
 
+import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
@@ -18,6 +19,7 @@ from nemo_aligner.common.log import note
 from nemo_aligner.data.rollout import Prompt, Rollout
 from nemo_aligner.distributed.collectives import of_all_replicas, over_ranks
 from nemo_aligner.errors import PromptError, RewardError
+from nemo_aligner.generation.kept_prefills import keeping_prefills
 from nemo_aligner.generation.settings import SamplingParams
 from nemo_aligner.monitoring.measurement import Measurement, measure_validation
 from nemo_aligner.monitoring.monitor import Monitor
@@ -54,11 +56,12 @@ class Validator:
         and the last validation of a run are followed by a greedy one, if that is configured.
         """
         self._logs_later = True
-        try:
-            self._log(run_validation())
-        finally:
-            self._logs_later = False
-        self.greedy.run(self._sampled)
+        with keeping_prefills() if self.greedy.is_due else contextlib.nullcontext():
+            try:
+                self._log(run_validation())
+            finally:
+                self._logs_later = False
+            self.greedy.run(self._sampled)
 
     def begin(self) -> None:
         """Show in the progress display that a validation has begun.

@@ -2,9 +2,11 @@
 
 import contextlib
 import difflib
+import functools
+import pickle
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import yaml
@@ -13,6 +15,7 @@ from hydra._internal.utils import get_args_parser  # NeMo's hydra_runner reads t
 from hydra.errors import HydraException, MissingConfigException
 from omegaconf import DictConfig, OmegaConf, errors
 
+from nemo_aligner.common.override_keys import keys_of
 from nemo_aligner.common.settings import leaves
 from nemo_aligner.common.terminal import show_error
 from nemo_aligner.configuration.interpolations import protect_escapes, register_resolvers
@@ -115,6 +118,25 @@ def configuration(name: str, overrides: Sequence[str]) -> DictConfig:
     for key in END_STRINGS:
         read_escapes(cfg, key, overrides)
     return cfg
+
+
+def with_defaults(name: str, defaults: Mapping[str, object], overrides: Sequence[str]) -> DictConfig:
+    """Return `configuration`, with the `defaults` at those of their dotted keys that no override sets.
+
+    Equal overrides are composed once in a process, whatever the defaults.
+    """
+    cfg = pickle.loads(_pickled(name, tuple(overrides)))
+    given = keys_of(in_hydras_words(list(overrides)))
+    for key, value in defaults.items():
+        if key not in given:
+            OmegaConf.update(cfg, key, value)
+    return cfg
+
+
+@functools.lru_cache(maxsize=8)
+def _pickled(name: str, overrides: tuple[str, ...]) -> bytes:
+    """Return a config as a pickle, which loads faster than a copy is made."""
+    return pickle.dumps(configuration(name, overrides))
 
 
 def read_config_file(path: Path) -> dict:

@@ -7,6 +7,7 @@ per row, D channels per head.
 import functools
 import math
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import psutil
@@ -90,10 +91,28 @@ class KVCache:
         rows_B = to_device_async(torch.from_numpy(np.array([*pages])), self.table_RN.device)
         self.table_RN.index_copy_(0, rows_B, to_device_async(torch.from_numpy(lines_BN), self.table_RN.device))
 
+    def read(self, page_M: torch.Tensor, position_M: torch.Tensor) -> "Entries":
+        """Return a copy of the keys and values of tokens, given their pages and their positions in their rows."""
+        offset_M = position_M % self.page_size
+        return Entries(page_M, offset_M, [both[:, :, page_M, :, offset_M] for both in self._both_2LPGSD.values()])
+
+    def write_(self, entries: "Entries") -> None:
+        """Store keys and values at the places from which they were read."""
+        for both, values in zip(self._both_2LPGSD.values(), entries.values, strict=True):
+            both[:, :, entries.page_M, :, entries.offset_M] = values
+
     def copy_pages_(self, sources: Mapping[int, int], length: int, layers: Mapping[KVSpec, slice]) -> None:
         """Copy the first `length` positions of each source page to its target; all are read before any is written."""
         if parts := [self._both_2LPGSD[spec][:, own, :, :, :length].movedim(0, 2) for spec, own in layers.items()]:
             copy_rows_(parts, sources)
+
+
+class Entries(NamedTuple):
+    """The keys and values of some tokens, with one tensor for each shape of layer, and their places in a cache."""
+
+    page_M: torch.Tensor
+    offset_M: torch.Tensor
+    values: list[torch.Tensor]
 
 
 def bytes_per_position(num_layers: Mapping[KVSpec, int], dtype: torch.dtype) -> int:

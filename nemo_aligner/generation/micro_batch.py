@@ -31,6 +31,7 @@ from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
 from nemo_aligner.generation.cuda_graph import StepGraphs, graph_size
 from nemo_aligner.generation.device_batch import DeviceBatch, Snapshot, advance_
 from nemo_aligner.generation.ends import EndStrings
+from nemo_aligner.generation.kept_prefills import PrefillReuse
 from nemo_aligner.generation.kv_cache import KVCache, bytes_per_position, min_over_ranks, usable_memory
 from nemo_aligner.generation.pacing import break_even_batch, concurrent_sequences, pacing_for, page_size_for
 from nemo_aligner.generation.prefixes import MOST_PREFIXES
@@ -176,6 +177,7 @@ class MicroBatch:
         self._weights: list[Weights] = []  # gathered experts are copies
         self.reordered = ReorderedWeights(self._weights)
         self._cache: Any = None  # a `KVCache`
+        self._reuse: PrefillReuse | None = None  # until a phase's first decode step
         self._is_limited = False  # by memory
 
     @property
@@ -209,6 +211,7 @@ class MicroBatch:
         num_wanted = num_slots
         cache = self._make_cache(num_slots, num_stored, demand, longest_own, page_size, share)
         size = (len(cache.table_RN), cache.capacity)
+        self._reuse = self._reuse_of(cache)
         state_slots = None if cache.states is None else cache.states.prompt_slots
         if state_slots is not None:
             num_slots, num_stored = min(num_slots, len(cache.table_RN)), min(num_stored, len(state_slots))
@@ -248,6 +251,13 @@ class MicroBatch:
             self._warm_sizes, self._warm_parameters = {}, parameters
         if not min_over_ranks(int(self._graphs is not None and self._graphs.are_valid_for(reads))):
             self._graphs = StepGraphs(self._step, reads, self._warm_sizes.setdefault((cache.capacity, decoding), set()))
+
+    def _reuse_of(self, cache: KVCache) -> PrefillReuse | None:
+        """Return None on a GPU, whose memory plan has no room for kept prefills, and if ranks would have to agree."""
+        is_whole_model = len(self._weights) == parallel_state.get_tensor_model_parallel_world_size() == 1
+        if not (self._device.type == "cpu" and self._is_alone and is_whole_model and cache.states is None):
+            return None
+        return PrefillReuse.of(self._weights[0], (cache.num_pages, cache.page_size, cache.capacity), self._spare_bytes)
 
     def _warn_of_small_cache(self, num_slots: int, num_wanted: int) -> None:
         """Warn once, and again only if the cache has become much smaller, as free memory varies between phases."""
@@ -464,16 +474,21 @@ class MicroBatch:
         if chunk == 0:
             self._apply(turn.changes, turn.num_before)
         for action in _with_progress(turn.actions) if self._device.type == "cpu" else turn.actions:
+            kept = self._reuse.follow(action) if self._reuse else None
             if isinstance(action, Prefill):
                 self.reordered.prepare(action.num_tokens, self._spare_bytes)
                 hidden_MH = inputs.popleft() if inputs else None
-                outputs.append(self._prefill(action, self.reordered.chunks[chunk], hidden_MH))
+                if kept is None:
+                    outputs.append(self._prefill(action, self.reordered.chunks[chunk], hidden_MH))
+                else:
+                    self._cache.write_(kept)
                 continue
             if action.pages:
                 self._cache.copy_pages_(action.pages, action.length, weights.cache_layers(KVSpec))
             for layers in weights.cache_layers(StateSpec).values() if action.states else ():
                 self._cache.states.copy_(action.states, layers)
         if turn.num_rows:
+            self._reuse = None
             if inputs:
                 self._hidden_RH[: turn.num_rows] = inputs.popleft()
             self.reordered.prepare(turn.num_rows, self._spare_bytes)
@@ -504,7 +519,10 @@ class MicroBatch:
         # numpy converts a list far faster than torch
         tokens = [token for tokens in prefill.tokens for token in tokens] + [0] * prefill.num_padding
         tokens_M = to_device_async(torch.from_numpy(np.array(tokens)), self._device)
-        return forward(weights.for_prefill(), tokens_M, attention.position_M, attention, hidden_MH)
+        hidden_MH = forward(weights.for_prefill(), tokens_M, attention.position_M, attention, hidden_MH)
+        if self._reuse:
+            self._reuse.keep(self._cache.read(attention.page_M, attention.position_M))
+        return hidden_MH
 
     def _step(self, num_rows: int, chunk: int) -> None:
         """One decode step for the first `num_rows` sequences; all its inputs are on the device."""

@@ -227,14 +227,18 @@ class Job(contextlib.ExitStack):
 
         The context is for the part that all processes run: sampling from local models.
         """
+        from nemo_aligner.run.loading.pretrained import converting_ahead
+
         is_to_join = bool(self._local_models) and is_first_process()
-        if is_to_join:
-            self._check_models_fit()
-        with end_all_ranks_on_error():
+        ahead = {model: self.settings.options_of(model) for model in self._local_models} if is_to_join else {}
+        with converting_ahead(ahead):
             if is_to_join:
-                with waiting("starting"):
-                    self._join(self.rewards.signatures)
-            yield
+                self._check_models_fit()
+            with end_all_ranks_on_error():
+                if is_to_join:
+                    with waiting("starting"):
+                        self._join(self.rewards.signatures)
+                yield
 
     def _check_models_fit(self) -> None:
         with waiting("checking that the model fits"):

@@ -5,7 +5,7 @@ from typing import Any
 
 from nemo_aligner.common.device import current_device, lacks_bf16
 from nemo_aligner.common.precision import EXACT, O2, is_bf16
-from nemo_aligner.configuration.command_line import configuration
+from nemo_aligner.configuration.command_line import with_defaults
 
 IN_FLOAT32 = {"trainer.precision": 32, "model.megatron_amp_O2": False}
 ON_A_CPU = {"trainer.accelerator": "cpu", **IN_FLOAT32}
@@ -28,4 +28,4 @@ def conversion_precision(machine: Mapping[str, object]) -> str | None:
 
 def policy_config(machine: Mapping[str, object], overrides: Sequence[str]) -> Any:
     """Return the default config with the machine's settings, and then the user's overrides."""
-    return configuration("gpt_rs_actor", [*(f"{key}={value}" for key, value in machine.items()), *overrides])
+    return with_defaults("gpt_rs_actor", machine, overrides)

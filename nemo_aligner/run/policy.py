@@ -12,6 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 from nemo_aligner.common.device import current_device
 from nemo_aligner.common.literal_text import protected
 from nemo_aligner.common.log import log
+from nemo_aligner.common.override_keys import keys_of
 from nemo_aligner.common.precision import O2, ROUNDING, Rounding, chosen_rounding
 from nemo_aligner.common.settings import value_at
 from nemo_aligner.compat.megatron.no_initialization import uninitialized_weights
@@ -20,7 +21,6 @@ from nemo_aligner.convert.carried import Carried
 from nemo_aligner.data.nlp.prompt_records import RecordForm
 from nemo_aligner.distributed.launch.quiet_terminal import show_only_notes
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.models.nlp.gpt.direct_settings import keys_of
 from nemo_aligner.models.nlp.gpt.lora_settings import check_whole_model
 from nemo_aligner.models.nlp.gpt.lora_setup import add_adapters_
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel

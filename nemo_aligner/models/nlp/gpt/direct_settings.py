@@ -4,11 +4,10 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import get_args
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from nemo_aligner.common.log import log
-from nemo_aligner.common.settings import leaves
+from nemo_aligner.common.override_keys import keys_of
 from nemo_aligner.data.nlp.prompt_records import AS_IT_IS, RecordForm
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.settings import LossNormalization
@@ -97,13 +96,6 @@ class DirectSettings:
         given = [key.removeprefix(f"{_LENGTHS}.") for key in keys]
         form = replace(RecordForm.of(model.data), keeps_originals=False)
         return replace(cls.without(given, model.rs.length_params), form=form)
-
-
-def keys_of(overrides: Sequence[str]) -> list[str]:
-    """Return the dotted keys that these overrides set."""
-    parsed = OverridesParser.create().parse_overrides(list(overrides))
-    parsed = [each for each in parsed if not each.is_delete()]
-    return list(dict.fromkeys(key for each in parsed for key, _ in leaves(each.value(), each.key_or_group)))
 
 
 def _is_within(key: str, *sections: str) -> bool:
