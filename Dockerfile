@@ -8,6 +8,7 @@ COPY . .
 # The image's pip constraints could pin packages that we need in other versions.
 # Its Pygments is from apt: too old for the tests' packages, and pip cannot uninstall it.
 RUN export PIP_CONSTRAINT= && pip install --no-cache-dir --ignore-installed pygments \
-    && pip install --no-cache-dir -e '.[dev]' && megatron-rs install-megatron
+    && pip install --no-cache-dir 'pip>=25.1' && pip install --no-cache-dir -e . --group dev \
+    && megatron-rs install-megatron
 
 CMD ["python", "-m", "pytest", "-ra", "tests/gpu"]

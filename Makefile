@@ -6,9 +6,9 @@ RUN ?= runs/quickstart-$(shell date +%Y%m%d-%H%M%S)
 RUN := $(RUN)
 VENV := .venv
 BIN := $(VENV)/bin
-# The library is installed once this file exists, and an extra of pyproject.toml once $(INSTALLED)-EXTRA does.
+# The library is installed once this file exists, and a dependency group once $(INSTALLED)-GROUP does.
 INSTALLED := $(VENV)/.installed
-EXTRAS := dev docs lint test test-slow
+GROUPS := dev docs lint test test-slow
 # What the quickstart trains: a name on the Hugging Face hub, a folder, a GGUF file or a .nemo archive.
 MODEL ?= HuggingFaceTB/SmolLM2-135M-Instruct
 # A real model for the tests, benchmarks and studies.
@@ -23,16 +23,15 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Everything that the examples, the tests and the linters need. The other targets install only their own part.
 install: $(INSTALLED)-dev
-	@touch $(EXTRAS:%=$(INSTALLED)-%)
+	@touch $(GROUPS:%=$(INSTALLED)-%)
 
 # An existing environment keeps its Python; creating it again with another one would mix the two.
-# numcodecs, which megatron-core only imports, has no wheel from Python 3.14 on, and would take minutes to optimize.
 $(INSTALLED): requirements.lock pyproject.toml
 	@$(BIN)/python -m pip --version > /dev/null 2>&1 || $(PYTHON) -m venv $(VENV)
-	@CFLAGS=-O0 $(BIN)/python scripts/install.py
+	@$(BIN)/python scripts/install.py
 	@touch $@
 
-$(EXTRAS:%=$(INSTALLED)-%): $(INSTALLED)-%: $(INSTALLED)
+$(GROUPS:%=$(INSTALLED)-%): $(INSTALLED)-%: $(INSTALLED)
 	@$(BIN)/python scripts/install.py $*
 	@touch $@
 
@@ -116,7 +115,8 @@ test-pytriton: .venv-pytriton/.installed
 test-image:
 	scripts/test_image.sh $(BASE)
 
-# Installs a wheel with the newest dependencies, then trains, resumes and exports. Downloads several GB.
+# Installs a wheel with the newest dependencies, by uv and by pip, without a compiler, then trains, resumes and exports.
+# Downloads several GB.
 test-latest: $(INSTALLED)
 	$(BIN)/python tests/support/latest.py $(ARGS)
 
@@ -205,7 +205,7 @@ lint: $(INSTALLED)-lint
 # Resolves the newest versions for all supported Pythons. torch pins its own CUDA packages, so they are left out, and
 # the lock also works with its CPU build.
 lock: | $(INSTALLED)
-	$(BIN)/uv pip compile -q pyproject.toml --extra dev --universal \
+	$(BIN)/uv pip compile -q pyproject.toml --group dev --universal \
 		--python-version $(OLDEST) --no-annotate --custom-compile-command 'make lock' --upgrade -o .venv/resolved.txt
 	sed -E "/^(nvidia-|cuda-|triton==|pip==)/d; s/ (;|and) sys_platform == 'linux'$$//" .venv/resolved.txt > requirements.lock
 

@@ -1,7 +1,7 @@
 """Installs this checkout, with the versions of `requirements.lock`, into the environment of the running Python.
 
     .venv/bin/python scripts/install.py          the library
-    .venv/bin/python scripts/install.py EXTRA    adds an extra of pyproject.toml to an installed library
+    .venv/bin/python scripts/install.py GROUP    adds a dependency group of pyproject.toml to an installed library
 
 pip finds uv and torch, so a torch build in a local folder or on the user's index is used. uv installs everything, from
 the indexes that pip is configured with, and pip takes over if uv fails. Uses only the standard library.
@@ -25,7 +25,7 @@ PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 PRECOMPILED = (
     "nemo_aligner.commands.train, nemo_aligner.convert.hf_to_nemo, torch.utils.tensorboard",
     "nemo_aligner.commands.main, nemo_aligner.monitoring.report.page, nemo_aligner.rewards.functions.worker, "
-    "math_verify, openai",
+    "math_verify, openai, torch._dynamo",
 )
 _STARTED_AT = time.monotonic()
 
@@ -48,9 +48,9 @@ def install_library() -> None:
     _precompile()
 
 
-def install_extra(name: str) -> None:
-    _say(f"installing the extra {name!r}")
-    _install("--editable", f".[{name}]")
+def install_group(name: str) -> None:
+    _say(f"installing the group {name!r}")
+    _install("--editable", ".", "--group", name)
 
 
 def forget_incomplete_packages(site_packages: Path) -> None:
@@ -144,6 +144,6 @@ def _say(step: str) -> None:
 if __name__ == "__main__":
     try:
         forget_incomplete_packages(Path(sysconfig.get_path("purelib")))
-        install_extra(*sys.argv[1:]) if sys.argv[1:] else install_library()
+        install_group(*sys.argv[1:]) if sys.argv[1:] else install_library()
     except KeyboardInterrupt:
         sys.exit(130)

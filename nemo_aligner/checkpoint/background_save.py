@@ -28,7 +28,7 @@ from nemo.utils.callbacks import NeMoModelCheckpoint
 from nemo.utils.get_rank import is_global_rank_zero
 from pytorch_lightning.plugins.io.wrapper import _WrappingCheckpointIO
 
-from nemo_aligner.checkpoint.model_part import METADATA, link_or_copy, share_model
+from nemo_aligner.checkpoint.model_part import link_or_copy, share_model
 from nemo_aligner.checkpoint.room import stored_bytes
 from nemo_aligner.common.tensors import round_up
 from nemo_aligner.compat.megatron.checkpoint_writer import raise_on_all_ranks
@@ -180,9 +180,6 @@ class _HostCheckpointIO(_WrappingCheckpointIO):
         self._folder = Path(path)
         strategy = self.checkpoint_io.save_sharded_strategy
         self.config = CheckpointingConfig(strategy.backend, strategy.version)
-        if self.checkpoint_io.save_ckpt_format != "torch_dist":  # zarr supports synchronous writes only
-            self.checkpoint_io.save_checkpoint(checkpoint, path, storage_options)
-            return
         sharded, common = save_preprocess(checkpoint)
         if isinstance(strategy, FullyParallelSaveStrategyWrapper):
             strategy.apply_saving_parallelization(sharded)
@@ -302,7 +299,7 @@ def _complete(host: _HostCheckpointIO, parts: list[Path], obsolete: list[Path], 
     host.finish()
     written, *others = parts
     partial = written.parent
-    share = _share_files if are_alike or not (written / METADATA).exists() else share_model  # zarr has no such file
+    share = _share_files if are_alike else share_model
     for other in others:
         share(written, other)
     for part in parts:

@@ -17,6 +17,7 @@ from megatron.core.dist_checkpointing.validation import verify_checkpoint_and_lo
 from torch.distributed.checkpoint.api import CheckpointException
 
 from nemo_aligner.checkpoint.archive import leaves
+from nemo_aligner.compat.nemo.checkpoint_format import zarr_arrays
 from nemo_aligner.compat.torch.checkpoint_pickles import check_extra_state, read_pickle
 from nemo_aligner.errors import ConfigError, one_line
 
@@ -85,7 +86,7 @@ def _read_torch_dist(folder: Path) -> dict[str, tuple[int, ...]]:
 
 def _read_zarr(folder: Path) -> dict[str, tuple[int, ...]]:
     shapes = {}
-    for array_folder in sorted(file.parent for file in folder.glob("*/.zarray")):
+    for array_folder in zarr_arrays(folder):
         with _reading(f"{folder.name}/{array_folder.name}"):
             array = open_ts_array(array_folder)  # knows no codec that runs code
             chunks = zip(array.shape, array.chunk_layout.read_chunk.shape, strict=True)

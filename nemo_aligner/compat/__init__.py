@@ -28,6 +28,7 @@ def apply() -> None:
     )
     from nemo_aligner.compat.nemo import (
         adapters,
+        checkpoint_format,
         generation_strategy,
         lightning_version,
         log_noise,
@@ -45,7 +46,7 @@ def apply() -> None:
     for each in (
         torch_version, gradient_fusion, numpy_version, adapters, checkpoint_writer, resume, adam_step, virtual_stages,
         mcore_optimizer, communicators, log_noise, token_ids, warm_up, lightning_version, tokenizers, seed_zero,
-        generation_strategy, embedding_bucket, gather_order,
+        generation_strategy, embedding_bucket, gather_order, checkpoint_format,
     ):  # fmt: skip
         each.apply()
     cpu.follow_trainers()

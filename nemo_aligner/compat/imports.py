@@ -19,10 +19,11 @@ from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
 _PREFIXES = ("nemo.", "megatron.")
-# NeMo imports these for translation, retrieval and other models that we never build.
+# NeMo imports these for translation, retrieval and other models that we never build, and megatron-core imports zarr
+# to write that format.
 UNUSED_PACKAGES = (
     "braceexpand", "faiss", "h5py", "ijson", "jieba", "matplotlib", "opencc", "pangu", "rouge_score", "sacrebleu",
-    "webdataset",
+    "webdataset", "zarr",
 )  # fmt: skip
 # Names that NeMo imports, and that transformers 5, Lightning 2.6 and pangu 5 have removed.
 REMOVED_NAMES = {

@@ -67,7 +67,7 @@ def convert(
     source_path: str | Path,
     output_path: str | Path,
     precision: str | None = "32",
-    dist_ckpt_format="torch_dist",
+    *,
     tokenizer_path: str | Path | None = None,
     base_model: str | None = None,
     end_of_turn: int | None = None,
@@ -93,7 +93,7 @@ def convert(
     output_path = Path(output_path)
     if output_path.is_dir():
         raise ValueError(f"{output_path}: the output is a folder; give a file name ending in .nemo")
-    options = (output_path, precision, dist_ckpt_format, tokenizer_path, end_of_turn)
+    options = (output_path, precision, tokenizer_path, end_of_turn)
     if (base := base_of(Path(source_path), base_model)) is None:
         if expert_lora_layout is not None:
             raise ValueError(f"{source_path} is no PEFT adapter; leave out expert_lora_layout")
@@ -120,7 +120,6 @@ def _convert(
     source: HFFolder | GGUFFile,
     output_path: Path,
     precision: str | None,
-    dist_ckpt_format: str,
     tokenizer_path: str | Path | None,
     end_of_turn: int | None,
     rounding: Rounding | None,
@@ -136,7 +135,7 @@ def _convert(
     output_path.parent.mkdir(parents=True, exist_ok=True)
     # Next to the output, so that a complete archive is renamed into place and an interrupted one leaves nothing behind.
     with workspace(output_path, "model") as folder:
-        cfg = model_config(source.config, pack_tokenizer(tokenizer, folder, unusable), precision, dist_ckpt_format)
+        cfg = model_config(source.config, pack_tokenizer(tokenizer, folder, unusable), precision)
         _pack_original_files(source, tokenizer_path, cfg.tokenizer.files, Path(folder, "original_files.zip"))
         cfg.hf_generation_config = source.generation_config
         if isinstance(source, HFFolder):
@@ -259,9 +258,7 @@ def cpu_trainer() -> Trainer:
     )  # fmt: skip
 
 
-def model_config(
-    source: SourceConfig, tokenizer: dict, precision: str, dist_ckpt_format: str = "torch_dist"
-) -> DictConfig:
+def model_config(source: SourceConfig, tokenizer: dict, precision: str) -> DictConfig:
     """The NeMo model config that describes a Hugging Face config."""
     hf, settings = source.hf, source.settings()
     return OmegaConf.create(
@@ -294,7 +291,7 @@ def model_config(
             "gradient_as_bucket_view": True,
             **OFF_IN_INFERENCE,
             "seed": 1234,
-            "dist_ckpt_format": dist_ckpt_format,
+            "dist_ckpt_format": "torch_dist",
             "tokenizer": tokenizer,
             "data": {"seq_length": hf.max_position_embeddings},
             "optim": {"name": "adamw", "lr": 1e-6},

@@ -25,12 +25,12 @@ from nemo_aligner.checkpoint.weights import check_model, read_weights, reason_of
 from nemo_aligner.common.log import log
 from nemo_aligner.common.precision import is_only_dequantized
 from nemo_aligner.compat.megatron import extra_states
+from nemo_aligner.compat.nemo import checkpoint_format
 from nemo_aligner.data.chat.shared_prompt import ADDED_PROMPT, TRAINED_PROMPT
 from nemo_aligner.distributed.seeds import keeping_generators
 from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.models.misspelt_keys import check_placement, warn_of_misspelt_keys
 from nemo_aligner.models.rope_of_archives import check_rope_scaling
-from nemo_aligner.models.settings import ModelSettings
 
 WAS_FINE_TUNED = "hf_original.was_fine_tuned"  # in a model's config: its run began with the archive of another run
 
@@ -77,9 +77,8 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
                     )
             if weights.format is None:
                 weights.shapes = self.modify_state_dict(cfg, weights.shapes)
-            wanted_format = ModelSettings.view(cfg).dist_ckpt_format
-            with open_dict(cfg):  # NeMo reads the format that it is configured to write
-                cfg.dist_ckpt_format = weights.format or wanted_format
+            with open_dict(cfg):  # the config of a saved archive must name the format of its weights
+                cfg.dist_ckpt_format = checkpoint_format.FORMAT
 
             def check(model):
                 extra_states.keep_where_missing(model, weights.shapes)
@@ -104,11 +103,7 @@ class CustomSaveRestoreConnector(NLPSaveRestoreConnector):
             finally:
                 if is_archive:
                     self.model_extracted_dir = None
-                with open_dict(cfg):
-                    cfg.dist_ckpt_format = wanted_format
             del model.sharded_state_dict
-            with open_dict(model.cfg):
-                model.cfg.dist_ckpt_format = wanted_format
             artifacts = getattr(model, "artifacts", None) or {}
             self._bundled = {key: _read_artifact(item, checkpoint.folder) for key, item in artifacts.items()}
             if hasattr(model, "on_restore"):

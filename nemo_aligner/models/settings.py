@@ -187,7 +187,9 @@ class ModelSettings(OpenSection):
     mcore_gpt: Literal[True] = Field(
         True, description="use Megatron-Core layers; NeMo's legacy layers are not supported"
     )
-    dist_ckpt_format: Literal["zarr", "torch_dist"] = left_out("torch_dist", description="checkpoint format")
+    dist_ckpt_format: Literal["zarr", "torch_dist"] = left_out(
+        "torch_dist", description="has no effect: both formats are read, and torch_dist is written"
+    )
     position_embedding_type: Literal["learned_absolute", "rope", "none"] = left_out(
         "learned_absolute", description="taken from the checkpoint"
     )

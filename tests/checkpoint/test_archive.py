@@ -25,6 +25,7 @@ from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
 from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError, naming
 from tests.support.archives import WEIGHTS, Evil, files_in, saved, with_part, write_folder
+from tests.support.zarr_writer import writing
 
 
 def read(path: Path) -> dict[str, bytes]:
@@ -65,7 +66,8 @@ def files(tiny_nemo, tmp_path_factory) -> dict[str, bytes]:
 @pytest.fixture(scope="module")
 def zarr_files(tiny_hf, tmp_path_factory) -> dict[str, bytes]:
     folder = tmp_path_factory.mktemp("zarr")
-    convert(tiny_hf, folder / "zarr.nemo", dist_ckpt_format="zarr")
+    with writing("zarr"):
+        convert(tiny_hf, folder / "zarr.nemo")
     with tarfile.open(folder / "zarr.nemo") as archive:
         archive.extractall(folder / "extracted", filter="data")
     return files_in(folder / "extracted")

@@ -17,6 +17,7 @@ from nemo_aligner.layers.spec import Layer, ScaledDotProductAttention, get_block
 from nemo_aligner.models import restore
 from nemo_aligner.testing.utils import Utils
 from tests.support.tiny import load_actor
+from tests.support.zarr_writer import writing
 
 MISSING = r"model\.decoder\.layers{}\._extra_state/shard_0_4 is missing from the weights \(and 3 more\)"
 
@@ -78,8 +79,8 @@ def test_empty_states_of_attention_and_norm_are_restored_if_stored_and_kept_if_n
 
     for number, module in enumerate(module for module in actor.model.modules() if hasattr(module, "state")):
         module.state = torch.tensor(list(pickle.dumps(number)), dtype=torch.uint8)  # as Transformer Engine does
-    actor.cfg.dist_ckpt_format = dist_ckpt_format
-    actor.save_to(str(tmp_path / "with_states.nemo"))
+    with writing(dist_ckpt_format):
+        actor.save_to(str(tmp_path / "with_states.nemo"))
     assert states_of(load(tmp_path / "with_states.nemo", **modules)) == states_of(actor)
 
 
@@ -95,8 +96,8 @@ def test_states_of_transformer_engine_before_2_0_are_restored(load, tmp_path, di
     actor = load(attention=attention)
     for module in modules_of(actor):
         module.state = content
-    actor.cfg.dist_ckpt_format = dist_ckpt_format
-    actor.save_to(str(tmp_path / "older.nemo"))
+    with writing(dist_ckpt_format):
+        actor.save_to(str(tmp_path / "older.nemo"))
     states = [module.state for module in modules_of(load(tmp_path / "older.nemo", attention=attention))]
     assert [state.getvalue() for state in states] == [content.getvalue()] * 4
 

@@ -22,6 +22,7 @@ from nemo_aligner.testing.tiny_models import END
 from nemo_aligner.testing.utils import Utils
 from tests.support.launch import REPOSITORY, ForkedScript, environment, run_ranks
 from tests.support.tiny import load_actor, save_tiny_llama
+from tests.support.zarr_writer import writing
 
 TEMPLATE = "{% for message in messages %}[{{ message.role }}] {{ message.content }}\n{% endfor %}"
 
@@ -108,7 +109,8 @@ def test_the_round_trip_is_bit_equal(tmp_path, config, precision, dist_ckpt_form
     folder = save_tiny_llama(tmp_path / "hf", num_hidden_layers=2, **config)
     if precision == "bf16":
         LlamaForCausalLM.from_pretrained(folder).bfloat16().save_pretrained(folder)
-    convert(folder, tmp_path / "model.nemo", precision, dist_ckpt_format)
+    with writing(dist_ckpt_format):
+        convert(folder, tmp_path / "model.nemo", precision)
     export(tmp_path / "model.nemo", tmp_path / "back", precision)
     assert_same_tensors(tmp_path / "back", load_file(folder / "model.safetensors"))
     assert settings(tmp_path / "back") == settings(folder)

@@ -22,6 +22,7 @@ from tests.support.peft_adapters import save_adapter
 from tests.support.quantized import save_fp8
 from tests.support.tiers import by_tier
 from tests.support.tiny import load_actor, save_tiny_llama
+from tests.support.zarr_writer import writing
 
 FILE = "model.safetensors"
 
@@ -131,7 +132,8 @@ def test_a_policy_in_bf16_has_the_weights_of_the_export(name, tmp_path):
 
 
 def test_a_zarr_archive_is_rounded_alike(models, tmp_path):
-    hf_to_nemo.convert(models / "trained", tmp_path / "zarr.nemo", dist_ckpt_format="zarr")
+    with writing("zarr"):
+        hf_to_nemo.convert(models / "trained", tmp_path / "zarr.nemo")
     assert_equal(loaded_in_bf16(tmp_path / "zarr.nemo"), loaded_in_bf16(models / "trained.nemo"))
 
 

@@ -23,7 +23,6 @@ from transformers import PreTrainedTokenizerFast
 from nemo_aligner.checkpoint import weights
 from nemo_aligner.common import device
 from nemo_aligner.compat.torch.checkpoint_pickles import read_pickle
-from nemo_aligner.convert.hf_to_nemo import convert
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models import restore as restoring
 from nemo_aligner.models.nlp.gpt.hf_tokenizer import tokenizer_config
@@ -33,6 +32,7 @@ from nemo_aligner.testing.utils import Utils
 from tests.support.archives import Evil, files_in, with_part, write_folder
 from tests.support.archives import saved as saved_by
 from tests.support.tiny import load_actor, rs_config
+from tests.support.zarr_writer import writing
 
 EVIL = saved_by(Evil())
 
@@ -100,23 +100,24 @@ def test_so_does_the_folder_it_was_extracted_to(saved, tmp_path, strict):
     assert (tmp_path / "model_weights").is_dir()  # the folder is the user's, and is kept
 
 
-def test_so_does_the_zarr_format(tiny_hf, tmp_path):
-    convert(tiny_hf, tmp_path / "tiny.nemo", dist_ckpt_format="zarr")
-    actor = trained_actor(tmp_path / "tiny.nemo")
-    actor.save_to(str(tmp_path / "actor.nemo"))
+def test_so_does_the_zarr_format(tiny_nemo, tmp_path):
+    actor = trained_actor(tiny_nemo)
+    with writing("zarr"):
+        actor.save_to(str(tmp_path / "actor.nemo"))
     with tarfile.open(tmp_path / "actor.nemo") as archive:
         assert any(name.endswith(".zarray") for name in archive.getnames())
     assert_same(restore(tmp_path / "actor.nemo"), parameters_of(actor))
 
 
-def test_an_archive_is_read_in_its_own_format_and_written_in_the_configured_one(saved, tmp_path):
+def test_an_old_config_with_zarr_writes_torch_dist(saved, tmp_path):
     path, parameters = saved
     cfg = load_and_override_model_config(str(path), OmegaConf.create({"dist_ckpt_format": "zarr", "rs": rs_config()}))
     actor = restore(path, cfg)
     assert_same(actor, parameters)
     actor.save_to(str(tmp_path / "actor.nemo"))
     with tarfile.open(tmp_path / "actor.nemo") as archive:
-        assert any(name.endswith(".zarray") for name in archive.getnames())
+        assert not any(name.endswith(".zarray") for name in archive.getnames())
+    assert load_checkpoint_model_config(str(tmp_path / "actor.nemo")).dist_ckpt_format == "torch_dist"
     assert_same(restore(tmp_path / "actor.nemo"), parameters)
 
 
@@ -444,7 +445,8 @@ def of_nemo(tiny_hf, tiny_nemo, tmp_path_factory):
         for value in model.parameters():  # otherwise norms and biases would be ones and zeros
             value.add_(0.1 * torch.randn_like(value))
     path = tmp_path_factory.mktemp("nemo") / "plain.nemo"
-    model.save_to(str(path))
+    with writing("zarr"):
+        model.save_to(str(path))
     return path, logits_of(model), sharded_names(model)
 
 

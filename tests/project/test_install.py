@@ -34,14 +34,14 @@ def test_pip_takes_over_if_uv_fails(monkeypatch, capsys, failing, expected):
 
     def run(command, **options):
         if "install" in command:
-            assert command[-4:] == ("--constraint", "requirements.lock", "--editable", ".[docs]")
+            assert command[-6:] == ("--constraint", "requirements.lock", "--editable", ".", "--group", "docs")
             events.append(command[2])
         return subprocess.CompletedProcess(command, int(command[2] in failing), stdout=f"output of {command[2]}\n")
 
     monkeypatch.setattr(subprocess, "run", run)
-    monkeypatch.setitem(INSTALLER["install_extra"].__globals__, "_installed_version", lambda package: "1")
+    monkeypatch.setitem(INSTALLER["install_group"].__globals__, "_installed_version", lambda package: "1")
     try:
-        INSTALLER["install_extra"]("docs")
+        INSTALLER["install_group"]("docs")
     except SystemExit as error:
         events.append(error.code.partition(":")[0])
     assert events == expected

@@ -2,9 +2,11 @@
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -84,3 +86,21 @@ def test_every_command_works_without_the_repository(tiny_hf, installed, tmp_path
     )  # fmt: skip
     assert process.returncode == 0, process.stdout + process.stderr
     assert (folder / "trained/config.json").exists() and (folder / "run/report.html").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("python", ["3.12", "3.15"])
+def test_uv_resolves_the_wheel_without_the_lock_and_without_compiling(clone, tmp_path, python):
+    installer = runpy.run_path(str(REPOSITORY / "scripts/install.py"))
+    pip_config = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    variables = {**installer["uv_variables"](pip_config), **os.environ}
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=clone, check=True)
+    (wheel,) = tmp_path.glob("*.whl")
+    assert "nemo_aligner/py.typed" in zipfile.ZipFile(wheel).namelist()
+    resolve = [sys.executable, "-m", "uv", "pip", "compile", "-", "--no-header", "--python-version", python]
+    pure_sources = [f"--no-binary={name}" for name in ("antlr4-python3-runtime", "langdetect", "wget")]
+    as_users_do, from_wheels = (
+        subprocess.check_output([*resolve, *flags], input=str(wheel), cwd=tmp_path, env=variables, text=True)
+        for flags in ([], ["--only-binary=:all:", *pure_sources])
+    )
+    assert as_users_do == from_wheels

@@ -4,6 +4,8 @@ A sample has up to four working directories. `runs/` has runs of the Hydra scrip
 (`commands.json`), and the `exported` weights of the `finished` one. `jobs/` has the interrupted commands of
 `jobs.json`, and `python/` the interrupted run of `script.py`. `loops/` has the state dicts of the own loops in
 `loops.json`, with the losses that followed.
+
+`0.15.0-zarr` has two runs of the Hydra script after two of four steps, each as a twin in zarr and in torch_dist.
 """
 
 import json

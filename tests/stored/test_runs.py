@@ -117,3 +117,32 @@ def test_a_finished_run_is_exported_reported_and_evaluated(tmp_path, monkeypatch
     log = "finished/rollouts/train_rank0.jsonl"
     command("score", log, "--reward", "rewards.py:length", "--output", log)
     assert [line["reward"] for line in rollouts(Path("finished"), "train")] == [line["reward"] for line in before]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        ("float32", []),
+        ("sharded", ["model.tensor_model_parallel_size=1", "model.rs.val_rollout_micro_batch_size=1"]),
+        pytest.param("sharded", [], marks=pytest.mark.exhaustive),
+        pytest.param(
+            "float32", ["trainer.devices=2", "model.pipeline_model_parallel_size=2"], marks=pytest.mark.exhaustive
+        ),
+    ],
+)
+def test_a_run_with_zarr_checkpoints_continues_like_its_twin(tmp_path, name, layout):
+    folder = unpack("0.15.0-zarr", tmp_path) / "runs"
+    settings = [*json.loads((folder / "settings.json").read_text())[name], *(f"++{each}" for each in layout)]
+    weights = []
+    for checkpoint_format in ("zarr", "torch_dist"):
+        run = folder / f"{name}_{checkpoint_format}"
+        archive = run / "checkpoints/megatron_gpt_rs_actor.nemo"
+        nemo_to_hf.export(archive, run / "before")
+        own = f"++model.dist_ckpt_format={checkpoint_format}", f"exp_manager.explicit_log_dir={run.name}"
+        finish(SCRIPT, [*settings, *own], folder)
+        nemo_to_hf.export(archive, run / "after")
+        weights.append([(run / each / "model.safetensors").read_bytes() for each in ("before", "after")])
+        assert len({line["step"] for line in rollouts(run, "train")}) == 4
+        assert not list(run.glob("checkpoints/*last/*/.zarray"))
+    assert weights[0] == weights[1] and weights[0][0] != weights[0][1]

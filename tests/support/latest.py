@@ -1,10 +1,11 @@
-"""Install without the lock file, outside the checkout, then train SmolLM2 on GSM8K, resume and export.
+"""Install without the lock file or a compiler, outside the checkout, then train SmolLM2 on GSM8K, resume and export.
 
 Run it with `make test-latest`, or with options: `make test-latest ARGS='--python 3.12 --git --with trl peft'`.
 """
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -33,24 +34,35 @@ print("transformers loads the trained model")
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--python", default=sys.executable, help="interpreter or version (default: this one)")
+    parser.add_argument("--installers", nargs="+", choices=["uv", "pip"], default=["uv", "pip"])
     parser.add_argument("--git", action="store_true", help="install HEAD from a git URL instead of a wheel")
     parser.add_argument("--with", dest="packages", nargs="+", default=[], help="more requirements to install")
     parser.add_argument("--prompts", default="openai/gsm8k:main:train", help="dataset name or absolute path")
     args = parser.parse_args()
     os.environ.pop("PYTHONPATH", None)
+    for installer in args.installers:
+        install_and_train(installer, args)
+
+
+def install_and_train(installer: str, args: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder, uv = Path(name), (sys.executable, "-m", "uv")
+        (folder / "bin").mkdir()
+        (folder / "bin/git").symlink_to(shutil.which("git"))
+        without_compiler = {**os.environ, "PATH": str(folder / "bin"), "CC": "false", "CXX": "false"}
 
-        def run(*command):
-            subprocess.run(command, cwd=folder, check=True)
+        def run(*command, variables=None):
+            subprocess.run(command, cwd=folder, env=variables, check=True)
 
         source = f"git+{REPOSITORY.as_uri()}"
         if not args.git:
             run(*uv, "build", "--quiet", "--wheel", "--out-dir", folder, REPOSITORY)
             (source,) = folder.glob("*.whl")
-        run(*uv, "venv", "--quiet", "--python", args.python, "env")
-        run(*uv, "pip", "install", "--python", "env/bin/python", source, *args.packages)
-        run("env/bin/megatron-rs", "install-megatron")
+        run(*uv, "venv", "--quiet", "--python", args.python, "env", *["--seed"] * (installer == "pip"))
+        install = {"uv": (*uv, "pip", "install", "--python", "env"), "pip": ("env/bin/pip", "install", "--no-compile")}
+        # A cache could hold a wheel that an earlier installation has compiled.
+        run(*install[installer], "--no-cache-dir", source, *args.packages, variables=without_compiler)
+        run("env/bin/megatron-rs", "install-megatron", variables=without_compiler)
         doctor = subprocess.check_output(
             ["env/bin/megatron-rs", "doctor"], cwd=folder, stderr=subprocess.STDOUT, text=True
         )

@@ -19,10 +19,9 @@ def main() -> None:
     parser.add_argument("--output", required=True, help="archive to write, ending in .nemo")
     parser.add_argument("--tokenizer", help="folder with the model's own tokenizer, for GGUF files that ask for it")
     parser.add_argument("--precision", choices=list(PRECISIONS), default="32", help="dtype of the stored weights")
-    parser.add_argument("--dist-ckpt-format", choices=["torch_dist", "zarr"], default="torch_dist")
     arguments = parser.parse_args()
     try:
-        convert(arguments.input, arguments.output, arguments.precision, arguments.dist_ckpt_format, arguments.tokenizer)
+        convert(arguments.input, arguments.output, arguments.precision, tokenizer_path=arguments.tokenizer)
     except ValueError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)
