@@ -41,14 +41,15 @@ def actor(tiny_nemo):
     return actor
 
 
-def with_new_engine(actor, max_rows, **settings):
+def with_new_engine(actor, max_rows, seed=3, **settings):
     actor.sampler.generator = RolloutGenerator(actor, GenerationSettings("engine", max_rows, **settings))
-    actor.seed_sampling(3)
+    actor.seed_sampling(seed)
     return actor
 
 
 def sampled(actor, max_rows):
-    (rollouts,) = with_new_engine(actor, max_rows).roll_out([prompts_of(ragged_prompts(12))], 3)
+    # Batches of other sizes round differently on some CPUs. With this seed, no draw is within 9e-6 of another token.
+    (rollouts,) = with_new_engine(actor, max_rows, seed=113).roll_out([prompts_of(ragged_prompts(12))], 3)
     return [(each.response.tolist(), each.is_end) for each in rollouts], [each.logprob for each in rollouts]
 
 
