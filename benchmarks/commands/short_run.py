@@ -68,14 +68,15 @@ def reported(checkout: Path, folder: Path, program: str, *arguments: str) -> lis
     return [float(word) for word in (folder / "times.txt").read_text().split()]
 
 
-def time_calls(checkout: Path, folder: Path) -> Iterator[tuple[str, float]]:
+def time_calls(checkout: Path, folder: Path, flags: list[str]) -> Iterator[tuple[str, float]]:
     """Yield the name of each wait and its seconds. `folder` has the prompts, and two copies of the model."""
     evaluate = *COMMAND, "evaluate", "first", "second", "--prompts", "two.jsonl", *REWARD
     converting = timed(checkout, folder, *evaluate)
     yield "conversions in evaluate", converting - timed(checkout, folder, *evaluate)
     train = "train", "first", "--prompts", str(ORDERS / "train.jsonl"), "--validation", "validation.jsonl", *REWARD
+    train += "--keep", "1"
     names = "CPU seconds until the plan", "sampled and greedy validation"
-    yield from zip(names, reported(checkout, folder, UNTIL_VALIDATED, *train, "--keep", "1"), strict=True)
+    yield from zip(names, reported(checkout, folder, UNTIL_VALIDATED, *train, *flags), strict=True)
     names = "tiny_policy, same settings", "tiny_policy, new settings"
     yield from zip(names, reported(checkout, folder, TINY_POLICY), strict=True)
 
@@ -86,6 +87,7 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--long-prompts", action="store_true")
+    parser.add_argument("--lora", action="store_true", help="for a model whose optimizer would not fit")
     arguments = parser.parse_args()
     model = local_model(arguments.model)
     seconds: dict[str, dict[Path, list[float]]] = defaultdict(lambda: defaultdict(list))
@@ -95,7 +97,7 @@ def main() -> None:
             write_prompts(folder, arguments.long_prompts)
             for copy in ("first", "second"):
                 shutil.copytree(model, folder / copy)
-            for wait, value in time_calls(checkout.resolve(), folder):
+            for wait, value in time_calls(checkout.resolve(), folder, ["--lora"] * arguments.lora):
                 seconds[wait][checkout].append(value)
     print_medians(seconds, arguments.checkouts[0])
 
