@@ -227,18 +227,21 @@ class Job(contextlib.ExitStack):
 
         The context is for the part that all processes run: sampling from local models.
         """
+        is_to_join = bool(self._local_models) and is_first_process()
+        if is_to_join:
+            self._check_models_fit()
+        with self._converting() if is_to_join else contextlib.nullcontext(), end_all_ranks_on_error():
+            if is_to_join:
+                with waiting("starting"):
+                    self._join(self.rewards.signatures)
+            yield
+
+    def _converting(self) -> contextlib.AbstractContextManager[None]:
+        from nemo_aligner.generation.kv_cache import usable_memory
         from nemo_aligner.run.loading.pretrained import converting_ahead
 
-        is_to_join = bool(self._local_models) and is_first_process()
-        ahead = {model: self.settings.options_of(model) for model in self._local_models} if is_to_join else {}
-        with converting_ahead(ahead):
-            if is_to_join:
-                self._check_models_fit()
-            with end_all_ranks_on_error():
-                if is_to_join:
-                    with waiting("starting"):
-                        self._join(self.rewards.signatures)
-                yield
+        models = {model: self.settings.options_of(model) for model in self._local_models}
+        return converting_ahead(models, usable_memory(torch.device("cpu")))
 
     def _check_models_fit(self) -> None:
         with waiting("checking that the model fits"):

@@ -75,7 +75,7 @@ def cache_entry(source: Path, precision: str | None, changes: Changes = NO_CHANG
             (entry / name).unlink(missing_ok=True)
         for leftover in filter(Path.is_dir, entry.iterdir()):  # of a conversion that was killed
             shutil.rmtree(leftover, ignore_errors=True)
-        if free_bytes(cache) < _FREE_SPACE_PER_BYTE * _unquantized_size(files, changes.base or source):
+        if free_bytes(cache) < _FREE_SPACE_PER_BYTE * unquantized_size(files, changes.base or source):
             return None
         warnings = convert_apart(source, entry / _ARCHIVE, precision, changes)
         write_atomically(entry / _WARNINGS, json.dumps(warnings))
@@ -111,7 +111,7 @@ def files_of(model: Path) -> list[Path]:
     return [model] if model.is_file() else sorted(filter(Path.is_file, model.iterdir()))
 
 
-def _unquantized_size(files: list[Path], model: Path) -> int:
+def unquantized_size(files: list[Path], model: Path) -> int:
     """Return an upper bound, in bytes, on the size of the model's files after dequantization."""
     return sum(file.stat().st_size for file in files) * (1 if quantization_in(model) is None else 4)
 

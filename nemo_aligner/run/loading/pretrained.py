@@ -21,7 +21,14 @@ from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.distributed.launch.launcher import is_first_process
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.run.loading.converting import Changes
-from nemo_aligner.run.loading.model_cache import MAX_MODELS, cache_entry, convert_cached, exported_from, files_of
+from nemo_aligner.run.loading.model_cache import (
+    MAX_MODELS,
+    cache_entry,
+    convert_cached,
+    exported_from,
+    files_of,
+    unquantized_size,
+)
 from nemo_aligner.run.loading.options import NO_OPTIONS, ModelOptions
 from nemo_aligner.run.loading.origin import check_options, origin_in_words
 from nemo_aligner.run.storage.run_folder import kept_for
@@ -31,6 +38,7 @@ KEEPS_ITS_MODEL = (
 )
 _OPTIONS = ".options.json"  # beside a run's archive, if it was made with any
 _CONVERTED_AT_ONCE = 2
+_FLOAT32_COPY = 3  # times the size of bf16 files: a loaded model, and room for its KV cache
 _QUICKLY_CONVERTED = 2**31  # bytes; such a conversion overlaps with the imports, and fits any GPU
 
 
@@ -127,7 +135,8 @@ def before_long_preparation(model: str | Path, run: Path, options: ModelOptions 
     if (base := base_of(path, options.base_model, needs_weights=False)) is not None:
         model, path = base.name, base.path
     is_complete = Path(model).expanduser().exists() or has_weights(path)
-    return None if is_complete and _size(path) < _QUICKLY_CONVERTED else path
+    size = sum(file.stat().st_size for file in files_of(path))
+    return None if is_complete and size < _QUICKLY_CONVERTED else path
 
 
 @contextlib.contextmanager
@@ -158,27 +167,27 @@ def converting_meanwhile(model: str | Path, options: ModelOptions, precision: st
 
 
 @contextlib.contextmanager
-def converting_ahead(models: Mapping[str, ModelOptions]) -> Iterator[None]:
-    """Convert the first few of these models into the model cache while the context runs, if they are small and local.
+def converting_ahead(models: Mapping[str, ModelOptions], free_memory: int) -> Iterator[None]:
+    """Convert the first few of these models into the model cache while the context runs, if they are on this machine.
 
-    A failure is left to the code that then asks for the model.
+    None is converted unless the conversions fit into `free_memory` bytes beside a loaded model. A failure is left to
+    the code that then asks for the model.
     """
     paths = [local_model(model, needs_weights=False) for model, options in models.items() if options == NO_OPTIONS]
     paths = [
         path for path in paths if not (is_run(path) or is_checkpoint(path) or is_archive(path) or is_adapter(path))
     ]
     paths = [path for path in paths if has_weights(path) and exported_from(path) is None]
+    paths = paths[:MAX_MODELS]
+    sizes = [unquantized_size(files_of(path), path) for path in paths]
+    fits = (_CONVERTED_AT_ONCE + _FLOAT32_COPY) * max(sizes, default=0) < free_memory
     with ThreadPoolExecutor(_CONVERTED_AT_ONCE) as threads:
-        for path in [path for path in paths if _size(path) < _QUICKLY_CONVERTED][:MAX_MODELS]:
+        for path in paths if fits else ():
             threads.submit(cache_entry, path, None)
         try:
             yield
         finally:
             threads.shutdown(cancel_futures=True)
-
-
-def _size(model: Path) -> int:
-    return sum(file.stat().st_size for file in files_of(model))
 
 
 def has_kept_archive(model: str, run: Path) -> bool:
