@@ -121,12 +121,13 @@ def configuration(name: str, overrides: Sequence[str]) -> DictConfig:
 
 
 def with_defaults(name: str, defaults: Mapping[str, object], overrides: Sequence[str]) -> DictConfig:
-    """Return `configuration`, with the `defaults` at those of their dotted keys that no override sets.
+    """Return `configuration`, with the `defaults` at those of their dotted keys that no override names.
 
     Equal overrides are composed once in a process, whatever the defaults.
     """
     cfg = pickle.loads(_pickled(name, tuple(overrides)))
-    given = keys_of(in_hydras_words(list(overrides)))
+    deleted = [each[1:].partition("=")[0] for each in overrides if each.startswith("~")]
+    given = [*keys_of(in_hydras_words(list(overrides))), *deleted]
     for key, value in defaults.items():
         if key not in given:
             OmegaConf.update(cfg, key, value)

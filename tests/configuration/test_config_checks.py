@@ -17,7 +17,7 @@ from omegaconf import OmegaConf
 from nemo_aligner.algorithms.settings import LoopSettings, RSSettings
 from nemo_aligner.common.log import log
 from nemo_aligner.common.settings import OpenSection, sections
-from nemo_aligner.configuration.command_line import check_command_line, configuration
+from nemo_aligner.configuration.command_line import check_command_line, configuration, with_defaults
 from nemo_aligner.configuration.config_checks import check_machine, check_rs_config
 from nemo_aligner.configuration.settings import (
     FunctionServerRun,
@@ -634,3 +634,11 @@ def test_a_run_that_cannot_leave_a_model_says_so_at_its_start(files, warnings, s
     settings = [f"++exp_manager.checkpoint_callback_params.{key}" if "." not in key else key for key in settings]
     check_rs_config(config(*settings))
     assert [line.endswith("this run will leave no trained model") for line in warnings] == [True] * says_so
+
+
+def test_defaults_yield_to_overrides_and_leave_no_trace():
+    defaults = {"trainer.devices": 3, "model.optim.name": "adamw", "model.megatron_amp_O2": False}
+    overrides = ["model.optim={name: sgd}", "~model.megatron_amp_O2"]
+    cfg = with_defaults("gpt_rs_actor", defaults, overrides)
+    assert (cfg.trainer.devices, cfg.model.optim.name) == (3, "sgd") and "megatron_amp_O2" not in cfg.model
+    assert with_defaults("gpt_rs_actor", {}, overrides) == configuration("gpt_rs_actor", overrides)

@@ -15,10 +15,11 @@ FORMAT = "torch_dist"
 
 
 def apply() -> None:
-    from megatron.core.dist_checkpointing.strategies import tensorstore
+    from megatron.core.dist_checkpointing.strategies import tensorstore, zarr
     from nemo.utils.callbacks.dist_ckpt_io import DistributedCheckpointIO
 
     DistributedCheckpointIO.save_ckpt_format = property(lambda self: FORMAT, lambda self, configured: None)
+    zarr.register_default_zarr_strategies = lambda: None  # only the writer, which would warn at each load
     tensorstore.load_zarr_based_sharded_metadata = _zarr_metadata
 
 

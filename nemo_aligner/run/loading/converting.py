@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
+import psutil
+
 from nemo_aligner.checkpoint.hf_weights.adapter_files import ExpertLayout
 from nemo_aligner.common.new_process import python
 from nemo_aligner.common.terminal import WARNING, hide_progress
@@ -16,6 +18,7 @@ from nemo_aligner.distributed.launch.fast_imports import long_lived_objects, own
 from nemo_aligner.distributed.launch.quiet_terminal import show_only_notes
 from nemo_aligner.errors import ConfigError, one_line
 
+_PROGRAM = f"from {__name__} import convert_here; convert_here(*sys.argv[1:])"
 _PROBLEM = "conversion failed: "  # begins a line of the process's stdout
 _SHOWN_CHARACTERS = 1500
 
@@ -44,16 +47,23 @@ def convert_apart(source: Path, archive: Path, precision: str | None, changes: C
     """
     from nemo_aligner.distributed.workers.process import environment_outside_the_job
 
-    program = f"from {__name__} import convert_here; convert_here(*sys.argv[1:])"
     environment = {**environment_outside_the_job(), "CUDA_VISIBLE_DEVICES": ""}
     environment["TORCHDYNAMO_DISABLE"] = "1"  # or megatron-core's decorators import a compiler that is never used
     environment["TTY_COMPATIBLE"] = "0"  # a notebook has its processes show progress as on a terminal
     arguments = (source, archive, precision, changes.base, changes.end_of_turn, changes.expert_lora_layout)
-    command = [*python(program), *("" if each is None else str(each) for each in arguments)]
+    command = [*python(_PROGRAM), *("" if each is None else str(each) for each in arguments)]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, errors="replace")
     if done.returncode != 0:
         raise ConfigError(_problem_of(done, source))
     return [line.removeprefix(WARNING) for line in done.stderr.strip().splitlines()]
+
+
+def stop_conversions() -> None:
+    """Kill the subprocesses for which other threads wait in `convert_apart`, which then raises ConfigError."""
+    for child in psutil.Process().children():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if any(_PROGRAM in word for word in child.cmdline()):
+                child.kill()
 
 
 def _problem_of(done: subprocess.CompletedProcess, source: Path) -> str:

@@ -20,7 +20,7 @@ from nemo_aligner.convert.hub import check_given, has_weights, local_model, loca
 from nemo_aligner.convert.peft_base import base_of
 from nemo_aligner.distributed.launch.launcher import is_first_process
 from nemo_aligner.errors import ConfigError
-from nemo_aligner.run.loading.converting import Changes
+from nemo_aligner.run.loading.converting import Changes, stop_conversions
 from nemo_aligner.run.loading.model_cache import (
     MAX_MODELS,
     cache_entry,
@@ -187,7 +187,8 @@ def converting_ahead(models: Mapping[str, ModelOptions], free_memory: int) -> It
         try:
             yield
         finally:
-            threads.shutdown(cancel_futures=True)
+            threads.shutdown(wait=False, cancel_futures=True)
+            stop_conversions()  # after an interrupt or an error, nobody needs them
 
 
 def has_kept_archive(model: str, run: Path) -> bool:
