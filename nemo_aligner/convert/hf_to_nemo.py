@@ -28,6 +28,7 @@ from nemo_aligner.common.stored_files import workspace
 from nemo_aligner.common.terminal import counting
 from nemo_aligner.common.weight_scale import WEIGHT_RMS
 from nemo_aligner.compat.megatron.checkpoint_writer import saving_temporary_files
+from nemo_aligner.compat.nemo import checkpoint_format
 from nemo_aligner.compat.nemo.archive_writer import packing_in
 from nemo_aligner.convert.card_metadata import SOURCE_CARD, facts_of_source
 from nemo_aligner.convert.config_values import flat_values
@@ -291,7 +292,7 @@ def model_config(source: SourceConfig, tokenizer: dict, precision: str) -> DictC
             "gradient_as_bucket_view": True,
             **OFF_IN_INFERENCE,
             "seed": 1234,
-            "dist_ckpt_format": "torch_dist",
+            "dist_ckpt_format": checkpoint_format.FORMAT,
             "tokenizer": tokenizer,
             "data": {"seq_length": hf.max_position_embeddings},
             "optim": {"name": "adamw", "lr": 1e-6},

@@ -1,8 +1,8 @@
 """Makes NeMo 2.0.0 write `torch_dist` checkpoints, whatever `dist_ckpt_format` says.
 
-Writing zarr needs zarr 2, whose numcodecs must be compiled. With this format configured, NeMo reads a checkpoint in the
-format that the checkpoint names, and reads zarr through tensorstore. There, megatron-core 0.9.0 would take the folders
-of locks that its writer leaves beside sharded optimizer states for arrays.
+Writing zarr needs zarr 2, whose dependency numcodecs must be compiled. NeMo still reads zarr checkpoints, through
+tensorstore. Those of a distributed optimizer also contain lock folders, `*.sync`, which megatron-core 0.9.0 would try
+to open as arrays.
 
 Removal: with a NeMo that has no zarr writer.
 """

@@ -57,7 +57,7 @@ def read_rollouts(run: Path, split: str) -> pd.DataFrame:
     Columns are the names in a line of the log; `prompt` is the prompt's index. Texts are left out, as they may be
     large; `texts_of` fetches them. The split "val" also has the columns of `with_labels` and, if the run has
     validated greedily, the column `greedy`: the reward of the greedy response to that prompt at that step, or NaN.
-    The columns of several rewards, and of a reward's own values, have such a twin too.
+    `greedy_<name>` has the same for each of several rewards, and `greedy/<name>` for a value that a reward logs.
     """
     return read_log(run / "rollouts", split)
 

@@ -38,7 +38,7 @@ KEEPS_ITS_MODEL = (
 )
 _OPTIONS = ".options.json"  # beside a run's archive, if it was made with any
 _CONVERTED_AT_ONCE = 2
-_FLOAT32_COPY = 3  # times the size of bf16 files: a loaded model, and room for its KV cache
+_MEMORY_OF_LOADED_MODEL = 3  # times the size of its bf16 files: the weights in float32, and a KV cache
 _QUICKLY_CONVERTED = 2**31  # bytes; such a conversion overlaps with the imports, and fits any GPU
 
 
@@ -130,7 +130,7 @@ def before_long_preparation(model: str | Path, run: Path, options: ModelOptions 
     if _kept_archive(model, run).exists():
         return None
     path = local_model(model, needs_weights=False)
-    if is_run(path) or is_checkpoint(path) or is_archive(path):
+    if _is_in_megatron_format(path):
         return None
     if (base := base_of(path, options.base_model, needs_weights=False)) is not None:
         model, path = base.name, base.path
@@ -156,7 +156,7 @@ def converting_meanwhile(model: str | Path, options: ModelOptions, precision: st
     """
     path = local_model(model)
     # With another chat template, the conversion needs the tokenizer first.
-    if is_run(path) or is_checkpoint(path) or is_archive(path) or options.chat_template is not None:
+    if _is_in_megatron_format(path) or options.chat_template is not None:
         yield
         return
     with ThreadPoolExecutor(1) as thread:
@@ -174,13 +174,9 @@ def converting_ahead(models: Mapping[str, ModelOptions], free_memory: int) -> It
     the code that then asks for the model.
     """
     paths = [local_model(model, needs_weights=False) for model, options in models.items() if options == NO_OPTIONS]
-    paths = [
-        path for path in paths if not (is_run(path) or is_checkpoint(path) or is_archive(path) or is_adapter(path))
-    ]
-    paths = [path for path in paths if has_weights(path) and exported_from(path) is None]
-    paths = paths[:MAX_MODELS]
+    paths = list(filter(_can_convert_ahead, paths))[:MAX_MODELS]
     sizes = [unquantized_size(files_of(path), path) for path in paths]
-    fits = (_CONVERTED_AT_ONCE + _FLOAT32_COPY) * max(sizes, default=0) < free_memory
+    fits = (_CONVERTED_AT_ONCE + _MEMORY_OF_LOADED_MODEL) * max(sizes, default=0) < free_memory
     with ThreadPoolExecutor(_CONVERTED_AT_ONCE) as threads:
         for path in paths if fits else ():
             threads.submit(cache_entry, path, None)
@@ -200,6 +196,17 @@ def is_same_model(first: str, second: str, run: Path) -> bool:
     """Whether two names stand for one model in a run. Either may be the path of the run's converted copy."""
     paths = [{Path(model).resolve(), _kept_archive(model, run).resolve()} for model in (first, second)]
     return not paths[0].isdisjoint(paths[1])
+
+
+def _is_in_megatron_format(path: Path) -> bool:
+    return is_run(path) or is_checkpoint(path) or is_archive(path)
+
+
+def _can_convert_ahead(path: Path) -> bool:
+    """Return whether a model needs a conversion, and has all its weights at `path`."""
+    if _is_in_megatron_format(path) or is_adapter(path):
+        return False
+    return has_weights(path) and exported_from(path) is None
 
 
 def _kept_archive(model: str | Path, run: Path) -> Path:
