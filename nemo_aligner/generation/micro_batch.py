@@ -24,7 +24,6 @@ from nemo_aligner.common.flag_names import named
 from nemo_aligner.common.log import log
 from nemo_aligner.common.tensors import round_up, to_device_async
 from nemo_aligner.common.terminal import Progress
-from nemo_aligner.compat.torch import captured_collectives
 from nemo_aligner.distributed.agreement import world_size
 from nemo_aligner.distributed.out_of_memory import Backoff, out_of_memory_error
 from nemo_aligner.generation.attention import DecodeAttention, PrefillAttention
@@ -172,8 +171,6 @@ class MicroBatch:
         The CUDA graphs are kept, with the logits and other buffers of a step: they are valid again if the caches get
         the same memory again, as they do from one training step to the next while prompt lengths are similar.
         """
-        if not captured_collectives.IS_TOLD_OF_SHUTDOWN and parallel_state.get_tensor_model_parallel_world_size() > 1:
-            self._graphs = None
         self._weights: list[Weights] = []  # gathered experts are copies
         self.reordered = ReorderedWeights(self._weights)
         self._cache: Any = None  # a `KVCache`

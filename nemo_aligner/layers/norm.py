@@ -46,7 +46,7 @@ class Norm(torch.nn.Module):
 def normalize(hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, norm) -> torch.Tensor:
     """Apply `norm`, a `Norm` or another object with its attributes, with the given parameters instead of its own."""
     dtype = hidden.dtype
-    if norm.zero_centered or not _has_kernel(hidden, weight, bias, norm.is_rms):
+    if norm.zero_centered or not _has_kernel(hidden, weight, bias):
         hidden, weight, bias = (x if x is None else x.float() for x in (hidden, weight, bias))
     if norm.zero_centered:
         weight = weight + 1
@@ -61,13 +61,12 @@ def normalize_without_weight(hidden: torch.Tensor, eps: float) -> torch.Tensor:
     return F.rms_norm(exact, hidden.shape[-1:], None, eps).to(hidden.dtype)
 
 
-def _has_kernel(hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, is_rms: bool) -> bool:
+def _has_kernel(hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> bool:
     """Whether torch has a kernel that reads half precision and computes in float32, which saves the casts.
 
-    Its GPU kernels do (statistics, scale and shift are in their accumulation type) if the weight has the input's dtype;
-    versions without one for RMSNorm round to half precision before the scale.
+    Its GPU kernels do (statistics, scale and shift are in their accumulation type) if the weight has the input's dtype.
     """
     # This accesses every parameter, on which Apex, with `overlap_param_sync`, waits for its values.
     if any(parameter is not None and parameter.dtype != hidden.dtype for parameter in (weight, bias)):
         return False
-    return hidden.is_cuda and (not is_rms or hasattr(torch.ops.aten, "_fused_rms_norm"))
+    return hidden.is_cuda

@@ -57,18 +57,12 @@ class Inferrable(ABC):
     def infer(self, *args, **kwargs):
         """Run inference. All ranks of a replica call it together with the same input."""
 
-    def infer_each(
-        self,
-        batches: Iterable,
-        check: Callable[[], object] | None = None,
-        on_last_rows: Callable[[], object] | None = None,
-    ) -> Iterator:
+    def infer_each(self, batches: Iterable, check: Callable[[], object] | None = None) -> Iterator:
         """`infer` for each batch, in order. A model may work on several of them at a time.
 
         Args:
             check: called periodically while several batches are in flight, by all ranks of a replica at the same
                 token; an exception it raises ends inference.
-            on_last_rows: may be called once, when few rows are left.
         """
         return map(self.infer, batches)
 
@@ -156,7 +150,7 @@ class AlignableGenerativeInterface(SupervisedInterface, Inferrable):
         """Do the work of `begin_rollouts` with `infer_each`, one micro-batch after the other."""
 
         def answer(rounds: Sequence[Sequence[Request]]) -> Iterator[list[Rollout]]:
-            answers = self.infer_each(list(map(self._columns, rounds)), check, lambda: None)
+            answers = self.infer_each(list(map(self._columns, rounds)), check)
             return map(self._rollouts, rounds, answers)
 
         return Rounds(answer, batches, needs)

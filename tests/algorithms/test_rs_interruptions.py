@@ -228,8 +228,8 @@ def test_signals_are_answered_in_the_middle_of_a_microbatch(tmp_path, signum, co
     """It arrives while the second one is generated: the first is kept, the second is left to the next start."""
 
     class Model(FakeModel):
-        def infer_each(self, batches, check, on_last_rows):
-            for answers in super().infer_each(batches, check, on_last_rows):
+        def infer_each(self, batches, check):
+            for answers in super().infer_each(batches, check):
                 yield answers
                 signal.raise_signal(signum)
                 check()

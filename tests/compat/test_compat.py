@@ -195,32 +195,14 @@ def test_the_version_of_nvidia_s_container_is_set_only_if_missing(monkeypatch, v
     assert os.environ["NVIDIA_PYTORCH_VERSION"] == (version or "")
 
 
-def write_item_of_torch_2_6(stream, data, write_item, storage_key):
-    return ("2.6", stream, data, write_item, storage_key)
+def test_the_checkpoint_writer_gets_the_arguments_that_megatron_core_omits(monkeypatch):
+    def write_item(transforms, stream, data, item, key, serialization_format):
+        return type(transforms).__name__, stream, data, item, key, serialization_format.name
 
-
-def write_item_of_torch_2_7(transforms, stream, data, write_item, storage_key):
-    return ("2.7", type(transforms).__name__, stream, data, write_item, storage_key)
-
-
-def write_item_of_torch_2_9(transforms, stream, data, write_item, storage_key, serialization_format):
-    return ("2.9", type(transforms).__name__, stream, data, write_item, storage_key, serialization_format.name)
-
-
-@pytest.mark.parametrize(
-    "writer, written",
-    [
-        (write_item_of_torch_2_6, ("2.6", 1, 2, 3, 4)),
-        (write_item_of_torch_2_7, ("2.7", "_StorageWriterTransforms", 1, 2, 3, 4)),
-        (write_item_of_torch_2_9, ("2.9", "_StorageWriterTransforms", 1, 2, 3, 4, "TORCH_SAVE")),
-    ],
-)
-def test_the_checkpoint_writer_fits_every_torch(monkeypatch, writer, written):
-    monkeypatch.setattr(filesystem, "_write_item", writer)
-    monkeypatch.setattr(filesystem_async, "_write_item", writer)
+    monkeypatch.setattr(filesystem, "_write_item", write_item)
+    monkeypatch.setattr(filesystem_async, "_write_item", write_item)
     torch_version.apply()
-    assert (filesystem_async._write_item is writer) == (writer is write_item_of_torch_2_6)
-    assert filesystem_async._write_item(1, 2, 3, 4) == written
+    assert filesystem_async._write_item(1, 2, 3, 4) == ("_StorageWriterTransforms", 1, 2, 3, 4, "TORCH_SAVE")
 
 
 def test_metadata_that_torch_copies_keeps_what_megatron_core_added(monkeypatch):

@@ -106,10 +106,8 @@ class FakeModel(AlignableGenerativeInterface):
             "is_end": torch.tensor([answer[-1] == EOS for _, answer in rows]),
         }
 
-    def infer_each(self, batches, check, on_last_rows):
-        for number, batch in enumerate(batches, 1):
-            if number == len(batches) and on_last_rows is not None:
-                on_last_rows()
+    def infer_each(self, batches, check):
+        for batch in batches:
             for _ in range(self.num_checks):
                 check()
             yield self.infer(batch)

@@ -11,17 +11,10 @@ from collections.abc import Callable
 
 from torch.distributed import ProcessGroup
 
-IS_TOLD_OF_SHUTDOWN = hasattr(ProcessGroup, "shutdown")  # from torch 2.7 on
-
 
 @functools.cache
 def before_shutdown(drop_graphs: Callable[[], None]) -> None:
-    """Register `drop_graphs` to be called before any process group is destroyed, and before the process exits.
-
-    Does nothing before torch 2.7, which has no `ProcessGroup.shutdown`.
-    """
-    if not IS_TOLD_OF_SHUTDOWN:
-        return
+    """Register `drop_graphs` to be called before any process group is destroyed, and before the process exits."""
     shut_down = ProcessGroup.shutdown
 
     def shut_down_without_graphs(group: ProcessGroup) -> None:

@@ -12,21 +12,20 @@ def apply() -> None:
 
 
 def _adapt_checkpoint_writer() -> None:
-    """megatron-core writes `torch_dist` checkpoints through torch's private `_write_item`, which gained two arguments.
+    """megatron-core writes `torch_dist` checkpoints through torch's private `_write_item`, and omits two arguments.
 
-    torch 2.7 prepended `transforms` and 2.9 appended `serialization_format`. Removal: with megatron-core 0.12.
+    These are `transforms`, the first, and `serialization_format`. Removal: with megatron-core 0.12.
     """
     from megatron.core.dist_checkpointing.strategies import filesystem_async
     from torch.distributed.checkpoint import filesystem
 
-    parameters = inspect.signature(filesystem._write_item).parameters
-    if "transforms" not in parameters or isinstance(filesystem_async._write_item, functools.partial):
+    if isinstance(filesystem_async._write_item, functools.partial):
         return
-    arguments = [filesystem._StorageWriterTransforms()]
-    keywords = {}
-    if "serialization_format" in parameters:
-        keywords["serialization_format"] = filesystem.SerializationFormat.TORCH_SAVE
-    filesystem_async._write_item = functools.partial(filesystem._write_item, *arguments, **keywords)
+    filesystem_async._write_item = functools.partial(
+        filesystem._write_item,
+        filesystem._StorageWriterTransforms(),
+        serialization_format=filesystem.SerializationFormat.TORCH_SAVE,
+    )
 
 
 def _keep_what_megatron_core_adds_to_metadata() -> None:

@@ -140,9 +140,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
         names = ("response_tokens", "response_lengths", "prompt_lengths", "is_end")
         return {name: batch[name].to(current_device()) for name in names}
 
-    def infer_each(
-        self, batches: Iterable, check: Callable | None = None, on_last_rows: Callable | None = None
-    ) -> Iterator[dict[str, torch.Tensor]]:
+    def infer_each(self, batches: Iterable, check: Callable | None = None) -> Iterator[dict[str, torch.Tensor]]:
         return map(self.infer if is_overridden(self.infer) else functools.partial(self.infer, check=check), batches)
 
     def begin_rollouts(
