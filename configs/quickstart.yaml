@@ -35,7 +35,7 @@ model:
     val_rollout_micro_batch_size: 32
     num_val_samples: 128
     reward:
-      target: examples/quickstart/reward.py:sentiment
+      target: examples/sentiment/reward.py:sentiment
     sampling_params:
       temperature: 1.0
       end_strings: ["<|endoftext|>"]
@@ -61,6 +61,6 @@ model:
   data:
     seq_length: 128
     data_prefix:
-      train: [examples/quickstart/prompts_train.jsonl]
-      validation: [examples/quickstart/prompts_heldout.jsonl]
-      test: [examples/quickstart/prompts_heldout.jsonl]
+      train: [examples/sentiment/prompts_train.jsonl]
+      validation: [examples/sentiment/prompts_heldout.jsonl]
+      test: [examples/sentiment/prompts_heldout.jsonl]

@@ -18,7 +18,7 @@ from tests.support.tiny import load_actor, prompt_batch
 ROOT = Path(__file__).parents[2]
 GGUF = ROOT / "models/SmolLM2-135M-Instruct.Q4_1.gguf"
 NEMO = ROOT / "models/SmolLM2-135M-Instruct.nemo"
-PROMPTS = ROOT / "examples/quickstart/prompts_heldout.jsonl"
+PROMPTS = ROOT / "examples/sentiment/prompts_heldout.jsonl"
 NUM_PROMPTS = 32
 NUM_NEW_TOKENS = 48
 # How many times larger our float32 error may be than transformers' own, both relative to float64. Rounding errors grow

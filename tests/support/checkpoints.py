@@ -36,7 +36,7 @@ def build(model_path: Path, folder: Path, overrides: list[str]):
             "model.data.data_prefix={train: [PROMPTS], validation: [PROMPTS], test: [PROMPTS]}".replace(
                 "PROMPTS", str(folder / "prompts.jsonl")
             ),
-            f"model.rs.reward.target={ROOT / 'examples/quickstart/reward.py'}:sentiment", "model.rs.num_val_samples=32",
+            f"model.rs.reward.target={ROOT / 'examples/sentiment/reward.py'}:sentiment", "model.rs.num_val_samples=32",
             "exp_manager.checkpoint_callback_params.save_last=True", "+model.optim.sched.max_steps=100", *overrides,
         ])  # fmt: skip
     cfg.model = load_and_override_model_config(str(model_path), cfg.model)

@@ -16,7 +16,7 @@ TINY = {
     r"megatron-rs train (?!-)\S+": r"\g<0> trainer.rs.max_idle_steps=null",
     r"(?s)nemo_aligner\.train\(.*?max_steps=1": r'\g<0>, settings={"trainer.rs.max_idle_steps": None}',
     r"SmolLM2-360M": "SmolLM2-135M",
-    r"make_prompts.py \S+ calls\n": rf"\g<0>sed -i '{TINY_LINES + 1},$d' calls/*.jsonl\n",
+    r"make_prompts.py.* (\w+)\n": rf"\g<0>sed -i '{TINY_LINES + 1},$d' \g<1>/*.jsonl\n",
 }
 
 

@@ -1,7 +1,7 @@
 """Does rejection sampling teach a model more than the same amount of other training? Two tasks, three seeds each.
 
-    python examples/studies/study.py runs/studies            # 4 hours on a CPU; goes on where it was stopped
-    python examples/studies/study.py runs/studies --jobs 2   # runs side by side
+    python -m benchmarks.learning.controls runs/controls            # 4 hours on a CPU; continues after a stop
+    python -m benchmarks.learning.controls runs/controls --jobs 2   # runs side by side
 
 Each run trains SmolLM2-135M-Instruct, as `make model` fetches it, on one response to a prompt:
 
@@ -11,8 +11,8 @@ Each run trains SmolLM2-135M-Instruct, as `make model` fetches it, on one respon
     supervised           a right answer that the model has not written itself
 
 With the same seed, the last two train on as many responses as the first, in as many steps.
-Then the model answers held-out prompts, eight times each. `results.csv` has a line for every run, `results.md` and
-`results.png` have the means over the seeds, with their standard errors.
+Then the model answers held-out prompts, eight times each. `results.csv` in the given folder has a line for every
+run. The script prints the means over the seeds, with their standard errors.
 """
 
 import argparse
@@ -24,12 +24,11 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 from pathlib import Path
 
-import matplotlib.pyplot as plt
 import pandas as pd
-from matplotlib.ticker import PercentFormatter
 
-FOLDER = Path(__file__).parent
-REPOSITORY = FOLDER.parents[1]
+from benchmarks.learning.control_tasks import write_tasks
+
+REPOSITORY = Path(__file__).parents[2]
 MODEL = REPOSITORY / "models/SmolLM2-135M-Instruct.nemo"
 SEEDS, NUM_SAMPLES = (1, 2, 3), 8
 GRADERS = "nemo_aligner.rewards.graders"
@@ -39,7 +38,6 @@ TASKS = {
     "instructions": (f"{GRADERS}.constraints.Constraints", 32, "<|im_end|>", 6),
 }
 START = "before training"
-COLORS = ["silver", "tab:green", "yellowgreen", "tab:orange", "tab:blue"]  # before training, and the methods in order
 OURS = "rejection sampling"
 METHODS = {
     OURS: {"model.rs.max_rollouts_per_prompt": 32},
@@ -55,6 +53,7 @@ def main():
     parser.add_argument("folder", type=Path, help="where the runs are kept")
     parser.add_argument("--jobs", type=int, default=1, help="how many runs side by side")
     args = parser.parse_args()
+    write_tasks(args.folder)
     threads = {"OMP_NUM_THREADS": str(max(1, len(os.sched_getaffinity(0)) // args.jobs))}
     runs = [(task, method, seed) for method, seed, task in product(METHODS, SEEDS, TASKS)]
     runs = [(task, START, 0) for task in TASKS] + runs
@@ -64,8 +63,8 @@ def main():
             now = [run for run in runs if (run[1] in CONTROLS) == are_controls]
             results += pool.map(lambda run: measure(*run, args.folder.resolve(), threads), now)
     table = pd.DataFrame(results)
-    table.to_csv(FOLDER / "results.csv", index=False, float_format="%.4f")
-    summarize(table)
+    table.to_csv(args.folder / "results.csv", index=False, float_format="%.4f")
+    print(summary(table))
 
 
 def measure(task: str, method: str, seed: int, folder: Path, threads: dict) -> dict:
@@ -94,7 +93,7 @@ def measure(task: str, method: str, seed: int, folder: Path, threads: dict) -> d
 
 def train(task: str, method: str, seed: int, run: Path, threads: dict) -> Path:
     reward, max_length, end, num_steps = TASKS[task]
-    prompts = FOLDER / f"{task}_{'reference' if method == 'supervised' else 'train'}.jsonl"
+    prompts = run.with_name("reference.jsonl" if method == "supervised" else "train.jsonl")
     settings = {
         "exp_manager.name": task,
         "exp_manager.explicit_log_dir": run,
@@ -122,12 +121,12 @@ def train(task: str, method: str, seed: int, run: Path, threads: dict) -> Path:
 def answers(task: str, model: Path, run: Path, threads: dict) -> pd.DataFrame:
     """Scored responses to the held-out prompts."""
     reward, max_length, end, _ = TASKS[task]
-    path = run / "heldout.jsonl"
+    path = run / "responses.jsonl"
     run.mkdir(parents=True, exist_ok=True)
     path.unlink(missing_ok=True)
     command = Path(sys.executable).with_name("megatron-rs")
     sampling = "-n", str(NUM_SAMPLES), "--max-length", str(max_length), "--end", end
-    prompts = f"--prompts={FOLDER / f'{task}_heldout.jsonl'}"
+    prompts = f"--prompts={run.with_name('heldout.jsonl')}"
     call(run, threads, command, "generate", model, prompts, f"--output={path}", *sampling)
     call(run, threads, command, "score", path, f"--reward={reward}")
     return pd.read_json(path, lines=True)
@@ -141,8 +140,8 @@ def call(run: Path, threads: dict, *command: str | Path) -> None:
         sys.exit(f"{run}.txt says why this run has failed")
 
 
-def summarize(results: pd.DataFrame) -> None:
-    """Means over the seeds with their standard errors: a table in Markdown, and a plot."""
+def summary(results: pd.DataFrame) -> str:
+    """Return a Markdown table of the means over the seeds, with their standard errors."""
     scores = ["pass@1", f"pass@{NUM_SAMPLES}"]
     in_order = results.sort_values("task", key=lambda tasks: tasks.map(list(TASKS).index), kind="stable")
     by_method = in_order.groupby(["task", "method"], sort=False)
@@ -155,17 +154,7 @@ def summarize(results: pd.DataFrame) -> None:
             for score in scores
         ]
         lines.append(f"| {' | '.join([task.replace('_', ' '), method, *cells, *(f'{cost:,.0f}' for cost in costs)])} |")
-    (FOLDER / "results.md").write_text("\n".join(lines) + "\n")
-
-    figure, panels = plt.subplots(1, len(TASKS), figsize=(9, 3), sharey=True, layout="constrained")
-    for panel, task in zip(panels, TASKS, strict=True):
-        of_task, errors_of_task = means.loc[task], errors.loc[task]
-        panel.barh(of_task.index, of_task["pass@1"], xerr=errors_of_task["pass@1"].fillna(0), color=COLORS, capsize=4)
-        panel.set(title=task.replace("_", " "), xlabel="right answers to held-out prompts", xlim=(0, 1))
-        panel.xaxis.set_major_formatter(PercentFormatter(1.0))
-        panel.spines[["top", "right"]].set_visible(False)
-    panels[0].invert_yaxis()
-    figure.savefig(FOLDER / "results.png", dpi=150)
+    return "\n".join(lines)
 
 
 if __name__ == "__main__":

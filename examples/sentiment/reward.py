@@ -1,7 +1,4 @@
-"""The reward of configs/quickstart.yaml: how positive a response sounds, minus a penalty if it was cut off.
-
-`make quickstart` does not use this folder; its data and its reward are in examples/orders.
-"""
+"""The reward of configs/quickstart.yaml: how positive a response sounds, minus a penalty if it was cut off."""
 
 from functools import cache
 
