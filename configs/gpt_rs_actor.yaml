@@ -26,9 +26,7 @@ trainer: # hardware and the training loop
     max_minutes: null # time budget of each start: the run finishes with the last step that fits, and takes at least one
     val_check_interval: 10 # RS steps between validations; 0: never validate
     val_at_start: true # also validate before the first step, unless val_check_interval is 0
-    # also score one greedy response per validation prompt, before the first step and after the last; megatron-rs train
-    # sets it unless scoring may be paid for
-    val_greedy: false
+    val_greedy: false # also score one greedy response per validation prompt, before the first step and after the last
     # RS steps between checkpoints, a multiple of val_check_interval; 0: one at the end
     save_interval: ${.val_check_interval}
     stop_at_reward: null # early stopping: end the run at this mean validation reward
@@ -36,9 +34,7 @@ trainer: # hardware and the training loop
     best_can_resume: true # the best checkpoint includes the optimizer state; False: only weights, a third of the size
     check_disk: true # refuse a run whose final model does not fit on the disk, and skip checkpoints that need its space
     disk_wait_minutes: 30.0 # how long a run waits for disk space at its end, if its weights are only in memory
-    # fail if this many steps from the start, or all steps, have trained on nothing; null: never, but megatron-rs train
-    # sets 5
-    max_idle_steps: null
+    max_idle_steps: null # fail if this many steps from the start, or all steps, have trained on nothing; null: never
     # how long a rank waits for the others in a collective before it fails; it must exceed the longest wait for a
     # reward, a checkpoint or a slower replica
     collective_timeout_minutes: 30.0
@@ -220,8 +216,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     # top_n_rollouts responses reach accept.at_least. The reward must score each response independently
     max_rollouts_per_prompt: null
     sft_steps: 0 # SFT steps on the reference answers, before rejection sampling
-    sft_batch_size: null # most prompts per optimizer update in those SFT steps; null: as in the other steps
-    sft_lr: null # learning rate of those SFT steps, on the same schedule; null: model.optim.lr
+    sft_batch_size: null # most prompts per optimizer update in the SFT warm-up; null: as in the other steps
+    sft_lr: null # learning rate of the SFT warm-up, on the same schedule; null: model.optim.lr
     # megatron-rs train sets model.optim.lr to this multiple of the RMS of the model's weights; a script reads only
     # model.optim.lr
     relative_lr: null
@@ -238,8 +234,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     # chosen wherever the optimizer allows it; nearest loses them
     rounding: nearest
     # instead of reward, a weighted sum of several, each logged under its name: {<name>: {weight: 1.0, target: ...,
-    # kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here is a section like the one above, or
-    # "${remote_rm}" itself
+    # kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here has the keys of the top-level section
+    # remote_rm, or is "${remote_rm}" itself
     rewards: null
 
     # a built-in grader, or a Python function whose parameters name its inputs: prompts, responses (or completions),
@@ -357,9 +353,6 @@ model: # keys that are not listed here come from the checkpoint's own config
       stream_adam_states: false
 
     memory: # inputs of the memory plan
-      # GiB of each GPU that the plan and the KV cache leave to other processes, such as a reward model; null: 0, but
-      # `megatron-rs train` calculates and measures it
+      # GiB of each GPU that the plan and the KV cache leave to other processes, such as a reward model
       reserved_gib: null
-      # tokens of the longest prompt, with its response if the data has responses; null: as many as max_length, but
-      # `megatron-rs train` counts them
-      longest_prompt: null
+      longest_prompt: null # tokens of the longest prompt, with its response if the data has responses; null: max_length

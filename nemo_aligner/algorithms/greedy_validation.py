@@ -1,4 +1,10 @@
-"""Logs the greedy responses of the first and the last model to the validation prompts, with their rewards."""
+"""Logs the greedy responses of the first and the last model to the validation prompts, with their rewards.
+
+The first model's score is left blank if the run was resumed with another seed, validation set, number of replicas or
+sampling setting, or in a moved folder. Its episodes get a score only if their environments can be pickled. If the
+reward fails on greedy responses, the run warns, leaves out the scores that it lacks, and still writes its model. The
+last checkpoint is written after these scores.
+"""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -1,4 +1,9 @@
-"""Ends a run early without losing work: after a signal, an error or its time limit."""
+"""Ends a run early without losing work: after a signal, an error or its time limit.
+
+During sampling, a signal saves a checkpoint with the finished responses; during an update, the update is completed
+first. The signal may also have reached a reward's or an environment's processes, so rewards and episodes that arrive
+after it are repeated when the run resumes.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator

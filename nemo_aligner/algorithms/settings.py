@@ -45,8 +45,7 @@ class LoopSettings(OpenSection):
     )
     val_greedy: bool = Field(
         False,
-        description="also score one greedy response per validation prompt, before the first step and after the last; "
-        "megatron-rs train sets it unless scoring may be paid for",
+        description="also score one greedy response per validation prompt, before the first step and after the last",
     )
     save_interval: int = Field(
         examples=["${.val_check_interval}"],
@@ -68,8 +67,7 @@ class LoopSettings(OpenSection):
     )
     max_idle_steps: PositiveInt | None = Field(
         None,
-        description="fail if this many steps from the start, or all steps, have trained on nothing; null: never, but "
-        "megatron-rs train sets 5",
+        description="fail if this many steps from the start, or all steps, have trained on nothing; null: never",
     )
     collective_timeout_minutes: float = Field(
         30.0,
@@ -115,13 +113,11 @@ class MemorySettings(Section):
 
     reserved_gib: NonNegativeFloat | None = Field(
         None,
-        description="GiB of each GPU that the plan and the KV cache leave to other processes, such as a reward model; "
-        "null: 0, but `megatron-rs train` calculates and measures it",
+        description="GiB of each GPU that the plan and the KV cache leave to other processes, such as a reward model",
     )
     longest_prompt: PositiveInt | None = Field(
         None,
-        description="tokens of the longest prompt, with its response if the data has responses; null: as many as "
-        "max_length, but `megatron-rs train` counts them",
+        description="tokens of the longest prompt, with its response if the data has responses; null: max_length",
     )
 
 
@@ -139,10 +135,10 @@ class RSSettings(OpenSection):
     )
     sft_steps: NonNegativeInt = Field(0, description="SFT steps on the reference answers, before rejection sampling")
     sft_batch_size: PositiveInt | None = Field(
-        None, description="most prompts per optimizer update in those SFT steps; null: as in the other steps"
+        None, description="most prompts per optimizer update in the SFT warm-up; null: as in the other steps"
     )
     sft_lr: NonNegativeFloat | None = Field(
-        None, description="learning rate of those SFT steps, on the same schedule; null: model.optim.lr"
+        None, description="learning rate of the SFT warm-up, on the same schedule; null: model.optim.lr"
     )
     relative_lr: NonNegativeFloat | None = Field(
         None,
@@ -194,8 +190,8 @@ class RSSettings(OpenSection):
         None,
         min_length=1,
         description="instead of reward, a weighted sum of several, each logged under its name: {<name>: {weight: 1.0, "
-        "target: ..., kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here is a section like the "
-        'one above, or "${remote_rm}" itself',
+        "target: ..., kwargs: ...}, <name>: {weight: 0.5, remote_rm: {...}}}. A remote_rm here has the keys of the "
+        'top-level section remote_rm, or is "${remote_rm}" itself',
     )
     environment: Annotated[EnvironmentSettings, NULL_IS_EMPTY] = Field(
         EnvironmentSettings(),

@@ -1,4 +1,8 @@
-"""Keeps a run's last weights if the disk is full at its end: waits for room, or else saves them in another folder."""
+"""Keeps a run's last weights if the disk is full at its end: waits for room, or else saves them in another folder.
+
+After the wait, or after Ctrl-C or SIGTERM, it tries the working, home and temporary folders. The name of such a file
+begins with `rescued-`.
+"""
 
 import contextlib
 import errno

@@ -1,6 +1,9 @@
 """Measures how large a model's weights are, which decides the learning rate that suits it.
 
 Adam's step does not depend on the size of a weight, so one rate moves a model with small weights much further.
+
+A conversion records the result in the archive's config as `weight_rms`, and models that are trained from that archive
+keep the value. An archive without it is read at each start, to be measured.
 """
 
 import math

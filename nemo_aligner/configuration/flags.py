@@ -16,7 +16,8 @@ from nemo_aligner.rewards.names import GRADERS
 FUNCTION = "path/to/file.py:function or package.module.function"
 REWARD_SEES = (
     "What a reward gets: answer, or full for the response with its reasoning; full_without_tag leaves out an opening "
-    "tag that the prompt wrote, as TRL does (default: the function's attribute reward_sees, or else answer)"
+    "tag that the prompt wrote, as TRL does. Give one for all rewards, or one per reward (default: the function's "
+    "attribute reward_sees, or else answer)"
 )
 _TRAIN, _OFFLINE = ("train",), ("generate", "evaluate")
 _SAMPLING = (*_TRAIN, *_OFFLINE)
@@ -188,7 +189,7 @@ class Flags:
         commands=_ALL,
     )
     reward_sees: list[str] | None = flag(
-        None, "Reward", f"{REWARD_SEES}. One for all rewards, or one per --reward", commands=_ALL, metavar="VIEW"
+        None, "Reward", REWARD_SEES, commands=_ALL, metavar="VIEW"
     )
     completions: Literal["text", "messages"] | None = flag(
         None, "Reward",
@@ -240,7 +241,7 @@ class Flags:
     )
     temperature: float = flag(
         1.0, "Sampling", "Sampling temperature; 0 is greedy decoding",
-        commands=_SAMPLING, default_in_train="1", min=0, metavar="NUMBER",
+        commands=_SAMPLING, default_in_train="1.0", min=0, metavar="NUMBER",
     )
     top_p: float | None = flag(
         None, "Sampling", "Nucleus sampling probability (default: 1, off)",

@@ -1,4 +1,9 @@
-"""Tracks the length and variety of a run's responses, and warns when they degenerate while the reward rises."""
+"""Tracks the length and variety of a run's responses, and warns when they degenerate while the reward rises.
+
+The warning appears if the reward has risen by two standard errors, and either the share of distinct token pairs has
+fallen by a third or the length has changed threefold: for example, from 96 % to 64 %, or from 15 tokens to 45 or to 5.
+Pass-or-fail rewards with a threshold of 1, and responses of under eight tokens, get no such warning.
+"""
 
 import math
 import re

@@ -1,4 +1,9 @@
-"""Follows the references of a user's function, to find the code and the values on which its results depend."""
+"""Follows the references of a user's function, to find the code and the values on which its results depend.
+
+A function has changed if its code differs, or that of the user's functions and classes which it uses, or a value that
+these use. Python's patch release and the state of random generators do not count, and docstrings count only for tools.
+A time stamp differs in each kernel, and so can the order of a list or dict that is built from a set.
+"""
 
 import contextlib
 import dis

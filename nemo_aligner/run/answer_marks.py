@@ -1,6 +1,9 @@
 """Finds how a model's chat template marks an answer, so that a whole chat under `text` can be split before it.
 
 Imports torch and NeMo only for files that may have such chats.
+
+A command looks for a model's template in about 200 rows of each file, and `evaluate` takes that of the first model that
+fits. `score`, endpoints and `load_policy` know only well-known templates, such as ChatML and Llama's.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

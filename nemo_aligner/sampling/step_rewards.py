@@ -1,4 +1,17 @@
-"""Compares each prompt's rewards with those of the whole step, for runs without a threshold."""
+"""Compares each prompt's rewards with those of the whole step, for runs without a threshold.
+
+A reward is low if it is at most halfway between the step's lowest and highest reward, and otherwise high. In these
+examples, the step's lowest reward is 0.
+
+- Of prompts with best rewards of 1, 1, 0.7 and 0, the last two are unsolved.
+- With 1, 0.7, 0.5, 0.5 and 0, the last three are unsolved. The second is unsolved only if all its responses score 0.7.
+- A prompt whose best response is "ham", with 0.2 for its format, is skipped if "ham" scores 1 for another prompt.
+- If one prompt reaches 1, and three have responses with 0 and 0.5, two of the three are skipped.
+
+Skipping ties overlaps with the rule in `failure.py`, but is not implied by it: a wrong answer can tie above the step's
+lowest reward. Without the limit on partial credit, a classifier learned to put its label within a sentence, which got
+half the reward. Without skipping the answers of other prompts, one lost its rare labels.
+"""
 
 import hashlib
 import math

@@ -2,6 +2,16 @@
 
 Ollama 0.24 runs no Jinja. Its Go template is therefore built from the texts that our renderer writes around marker
 strings in place of the client's messages.
+
+The template renders one system message and alternating turns. It differs from the chat template in these ways:
+
+- It has no tools, and its template variables are fixed at the values of training. With `--plain-prompt`, it keeps only
+  `enable_thinking`. A date in the prompt is the date of the export.
+- It treats an empty system message as none, so the model's default one applies. A system message after the first turn
+  becomes a user's turn, and Ollama merges consecutive messages of one role.
+- It closes a final assistant's message and opens a new turn, and keeps the reasoning of earlier answers.
+- Where the chat template trims a message, it trims only ASCII white space.
+- With `context`, `/api/generate` repeats the prompt.
 """
 
 import hashlib

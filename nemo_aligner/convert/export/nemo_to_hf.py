@@ -76,7 +76,7 @@ def export(
     The folder appears at `output_path` once it is complete. `precision` ("32" or "bf16") is the dtype of the written
     weights, by default the one in which the original was published.
     Any parallel layout of the training is supported. Memory holds one group of tensors at a time.
-    The other files are the original model's, as far as the archive has them; see `docs/reference/export.md`.
+    The other files are the original model's, as far as the archive has them; see this package's docstring.
     With `lora_path`, an archive of LoRA adapters trained on this model, the adapters are merged into it.
     `tokenizer_path` is a folder whose tokenizer takes the place of the archive's, which may have only its name.
     For `all_stop_strings`, see `add_stop_strings`. `rounding` applies to float32 and merged weights in a bf16 export;

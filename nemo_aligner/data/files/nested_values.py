@@ -1,4 +1,8 @@
-"""Nested values of a table, without what storing them has changed: objects became JSON text, and absent keys null."""
+"""Nested values of a table, without what storing them has changed: objects became JSON text, and absent keys null.
+
+Two parts of a chat message stay JSON text: the arguments of a call, and content that is data. A list is read as message
+parts, and not as data, if one of its items has the form of a part, such as {"text": "..."} or {"type": "image"}.
+"""
 
 import json
 from typing import Any

@@ -1,4 +1,8 @@
-"""Builds the tables that compare the label in each response with the reference: rewards, accuracy and confusions."""
+"""Builds the tables that compare the label in each response with the reference: rewards, accuracy and confusions.
+
+With more than 12 labels, only the weakest are listed, and the report folds the others away. With more than eight
+labels, or more than three models, a list of the most frequent confusions replaces the confusion table.
+"""
 
 import math
 import shutil

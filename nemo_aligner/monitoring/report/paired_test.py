@@ -1,4 +1,7 @@
-"""Tests whether one model scores lower than another on the same prompts."""
+"""Tests whether one model scores lower than another on the same prompts.
+
+Where the best of several validations is compared, they share the significance level.
+"""
 
 import warnings
 

@@ -1,6 +1,14 @@
 """Words the warnings about a model whose mean reward hides that it ignores its labels.
 
 The rollout tables come from `read_rollouts`. With a label set, they also have the columns of `with_labels`.
+
+A classifier gets a caution in these cases:
+
+- At least five answers, and at least a tenth of all, are not valid labels: 5 of 50 is enough, but 4 of 32 is not.
+- It gives one answer to nearly all prompts, or is often rewarded for naming several labels.
+- It almost always fails on some labels, while it succeeds on others. A label needs five prompts for that. An answer
+  without a label counts as a failure if its reward is low, which can be a false alarm if the reward weights the labels
+  differently.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,8 @@
-"""Rewrites the signs, magnitudes and units that Chinese and Japanese write as words around digits."""
+"""Rewrites the signs, magnitudes and units that Chinese and Japanese write as words around digits.
+
+负12 and マイナス12 are -12, and 1万2000 is 12000; 3万 also counts as 3 if the question has 万.
+Numbers without digits, such as 十二, and fractions such as 2分の1 are not read, nor is 零下 a sign.
+"""
 
 import re
 from decimal import Decimal

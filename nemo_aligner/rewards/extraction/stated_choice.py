@@ -1,4 +1,8 @@
-"""Finds the choice that a response states before or within its explanation: "B. Nitrogen", "Option B is correct"."""
+"""Finds the choice that a response states before or within its explanation: "B. Nitrogen", "Option B is correct".
+
+A stated choice outranks whatever an explanation mentions or computes. An answer that is exactly an option's text, such
+as "Vitamin A", names that option. A box that holds no option does not outrank a later "Answer: B".
+"""
 
 import re
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,21 @@
 """Reads the tags and brackets that prompts ask a model to put around its answer or its code.
 
 Only known wrappers count, and only around a whole answer. Any other tag may be a part of it, as in `List<int>`.
+
+Unless a response has <answer> or a box, the tags <final_answer>, [ANSWER], <solution>, <result> and <output> are
+removed, in any case. One sentence in <final_answer> or [ANSWER], or up to three words in <solution>, count like "the
+answer is" with that text, unless the response doubts or corrects them. A <solution>, or a tag within a sentence, must
+also end a finished response. In these examples, TAG stands for <final_answer>18</final_answer>:
+
+    Response                                    Answer  Reason
+    TAG So, 9 eggs are sold.                    18      "So", "thus", "but" and "however" begin no correction.
+    TAG Let me recheck: 18 / 2 = 9. Correct.    18      The check repeats the value.
+    TAG Wait, it is 26.                         26      "Wait", "actually" or "my mistake" begins a correction.
+    TAG So the answer is 26.                    26      A later statement wins.
+    TAG or maybe 26                             None    A hedge follows the tag.
+    It is not TAG.                              None    A negation, a hedge or a condition introduces the tag.
+    The answer is 9 times 2. TAG                18      The line before only describes the answer.
+    The answer is 17. TAG                       17      The line before states another value.
 """
 
 import re

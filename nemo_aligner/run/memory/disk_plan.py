@@ -1,4 +1,9 @@
-"""What a run writes to each file system, calculated before anything is loaded, and whether that fits."""
+"""What a run writes to each file system, calculated before anything is loaded, and whether that fits.
+
+Quotas and network file systems can misreport their space, so a file of the archive's size is allocated before a run is
+refused. Each process extracts a compressed archive, or one in an older format than `torch_dist`, into the temporary
+folder, which the plan does not count.
+"""
 
 import tempfile
 from collections.abc import Iterator, Mapping

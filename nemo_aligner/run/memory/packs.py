@@ -2,6 +2,14 @@
 
 With small packs, a GPU waits for kernel launches, and a CPU reads the weights and adds up their gradients for a few
 tokens at a time. The KV cache is freed before training, so it does not compete with the packs.
+
+`_SHARES` limits how full the GPU may get. For example, if training fills 80 % with 4,096 tokens and 90 % with 8,192,
+packs get 6,144 tokens, at which it reaches the limit of 85 %. Two cases exceed these shares. A pack always holds a
+micro-batch of the longest sequences, and with a KL penalty, packs may use the memory that the reference policy needs
+anyway. Pipeline stages get at least four packs each, if the batch has that many micro-batches.
+
+A resumed run keeps its size, even at 96 % of the GPU. It falls back to the size of a new run if training would fill
+more than 97 % (92 % if the model is split), or if `reserved_gib` has grown by 1 or more.
 """
 
 from collections.abc import Callable, Iterator, Mapping

@@ -2,6 +2,10 @@
 
 Providers disagree about status codes, so a control request decides: a short prompt with the job's options. A failure
 belongs to a request only if the request fails again between two controls that succeed.
+
+Such a request gets two attempts for a 4xx, three for a timeout or an error that cost tokens, and nine for a server
+error. A last attempt follows at the job's end. A 429 is retried while other requests succeed, and so is a 402 with
+`Retry-After`.
 """
 
 import asyncio
