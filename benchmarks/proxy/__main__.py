@@ -1,6 +1,6 @@
 """Compares training methods at equal numbers of sampled tokens, in about 45 minutes on two cores.
 
-    python -m benchmarks.proxy > benchmarks/results/proxy-2cpu-DATE.txt
+    python -m benchmarks.proxy > benchmarks/results/proxy-2cpu.txt
 
 Each method's learning rate is chosen with one seed on the validation problems. Five other seeds then train with it, and
 are scored on the test problems. `task.py` describes the problems, and `methods.py` the methods.

@@ -1,6 +1,6 @@
 """Draws reward against KL from the benchmark's results.
 
-python -m benchmarks.sentiment.figure benchmarks/results/sentiment-2cpu-2026-12-27.jsonl docs/sentiment.png
+python -m benchmarks.sentiment.figure benchmarks/results/sentiment-2cpu.jsonl docs/sentiment.png
 """
 
 import json

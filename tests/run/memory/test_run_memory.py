@@ -19,7 +19,7 @@ LLAMA_8B = {
     "num_query_groups": 8, "override_vocab_size": 128_256, "activation": "fast-swiglu",
     "share_embeddings_and_output_weights": False,
 }  # fmt: skip
-# whole_run-h200-2026-12-22.txt: the shape of Llama 3.1 8B with SmolLM2's vocabulary, with all layers or six
+# memory_by_layers-h200.txt: the shape of Llama 3.1 8B with SmolLM2's vocabulary, with all layers or six
 SMALL_VOCABULARY = {**LLAMA_8B, "override_vocab_size": 49_152}
 SIX_LAYERS = {**SMALL_VOCABULARY, "num_layers": 6}
 QWEN3_30B_A3B = {
@@ -57,9 +57,9 @@ def test_parameters(model, billions):
 @pytest.mark.parametrize(
     ("model", "optimizer", "num_tokens", "streams", "measured"),
     [
-        (GPT_1B, "distributed_fused_adam", 6144, False, 25.7),  # train_step-h100-2026-11-26.txt: packed, streamed
+        (GPT_1B, "distributed_fused_adam", 6144, False, 25.7),  # train_step-h100.txt: packed, streamed
         (GPT_1B, "distributed_fused_adam", 6144, True, 13.1),
-        (SIX_LAYERS, "mcore_distributed_optim", 8192, False, 35.1),  # whole_run-h200-2026-12-22.txt
+        (SIX_LAYERS, "mcore_distributed_optim", 8192, False, 35.1),  # memory_by_layers-h200.txt
     ],
 )
 def test_a_step_takes_what_was_measured(model, optimizer, num_tokens, streams, measured):
@@ -81,7 +81,7 @@ def test_a_start_takes_what_was_measured(model, scheme, measured):
     ("model", "of_card", "of_host"), [(SMALL_VOCABULARY, 45.9, 87.0 - 3.2), (SIX_LAYERS, 13.9, 22.7 - 2.6)]
 )
 def test_a_start_with_a_streamed_state_takes_what_was_measured(model, of_card, of_host):
-    """whole_run-h200-2026-12-25.txt"""
+    """whole_run-h200.txt"""
     cfg = run_config(model, stream_adam_states=True)
     needed = memory_of_run(model, Sizing.of(cfg))
     assert needed.in_training(0, streams=True) / GIB == pytest.approx(of_card, abs=2)
