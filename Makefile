@@ -132,7 +132,7 @@ test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
 
 # configs/gpt_rs_actor.yaml, the tables of settings.md, and flags.md in docs/reference/, after a change to a setting or flag.
 settings: $(INSTALLED)
-	$(BIN)/python docs/settings_table.py
+	$(BIN)/python -m docs.settings_table
 	$(BIN)/python docs/flags_table.py
 	$(BIN)/python docs/keyword_types.py
 

@@ -16,13 +16,16 @@ nav:
   - index.md
   - install.md
   - how_it_works.md
+  - The model class:
+      - reference/model_class.md
+      - guides/own_loss.md
+      - guides/own_loop.md
+      - reference/nemo_interface.md
   - Guides:
       - Getting started:
           - guides/first_run.md
           - guides/your_task.md
           - guides/python.md
-          - guides/own_loss.md
-          - guides/own_loop.md
       - Data:
           - guides/prompts.md
           - guides/sft.md
@@ -38,25 +41,25 @@ nav:
           - guides/extraction.md
           - guides/function_calling.md
           - guides/agent.md
-      - Serving:
+      - Serving and scaling:
           - guides/export.md
-          - guides/vllm.md
-          - guides/llama_cpp.md
-          - guides/ollama.md
-      - Scaling:
-          - guides/several_gpus.md
+          - guides/serving.md
           - guides/slurm.md
       - Migrating:
           - guides/openai.md
           - guides/nemo_aligner.md
           - coming_from.md
   - Reference:
+      - Interfaces:
+          - reference/flags.md
+          - reference/settings.md
+          - reference/python_api.md
+          - reference/compatibility.md
       - Runs:
           - reference/training.md
           - reference/decisions.md
           - reference/evaluation.md
           - reference/running.md
-          - reference/troubleshooting.md
       - Data:
           - reference/prompts.md
           - reference/limits.md
@@ -72,18 +75,11 @@ nav:
       - Models:
           - reference/models.md
           - reference/export.md
-          - reference/inference_prompt.md
           - reference/servers.md
       - Hardware:
           - reference/parallelism.md
           - reference/cluster.md
           - hardware.md
           - benchmarks.md
-      - Interfaces:
-          - reference/flags.md
-          - reference/settings.md
-          - reference/python_api.md
-          - reference/model_class.md
-          - reference/nemo_interface.md
-          - reference/compatibility.md
+  - troubleshooting.md
 validation: { omitted_files: warn, unrecognized_links: warn, anchors: warn }

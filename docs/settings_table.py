@@ -12,13 +12,24 @@ from typing import Any, get_args
 import yaml
 from pydantic.fields import FieldInfo
 
+from docs.train_settings import CHOSEN_BY_TRAIN, NOT_FOR_TRAIN, SET_BY_FLAGS
 from nemo_aligner.configuration.settings import RunSettings
 
 PAGE = Path(__file__).parent / "reference/settings.md"
 CONFIGURATION = PAGE.parents[2] / "configs/gpt_rs_actor.yaml"
 WIDTH = 120
-# The page starts with what users change most. A section stands with the first of these that begins its name.
-SECTIONS = ("model.rs", "trainer.rs", "model.", "model", "trainer", "")
+# The page starts with what users change most. A setting stands in the first of these sections that contains it.
+SECTIONS = (
+    "model.rs",
+    "trainer.rs",
+    "model.data",
+    "model.optim",
+    "model.peft",
+    "model",
+    "trainer",
+    "exp_manager",
+    "remote_rm",
+)
 
 
 @dataclass(frozen=True)
@@ -87,15 +98,30 @@ def page() -> str:
     return "\n".join([written.rstrip(), *_tables()]) + "\n"
 
 
+def shown_settings() -> list[Setting]:
+    """Return the settings that a user of `train` may give, and that no flag stands for."""
+    usable = (setting for setting in settings() if setting.section is None and not setting.field.deprecated)
+    return [setting for setting in usable if setting.key not in SET_BY_FLAGS and setting.key not in NOT_FOR_TRAIN]
+
+
 def _tables() -> Iterator[str]:
-    """Lines of Markdown: a heading and a table for each section."""
-    of_use = [setting for setting in settings() if setting.section is None and not setting.field.deprecated]
-    rows = sorted((*setting.key.rpartition("."), setting.text, setting.words) for setting in of_use)
-    rows.sort(key=lambda row: [row[0].startswith(start) for start in SECTIONS].index(True))
-    for path, of_section in groupby(rows, key=lambda row: row[0]):
-        yield from (f"\n## `{path}`\n", "| Setting | Hydra script's default | Meaning |", "| --- | --- | --- |")
-        for _, _, name, default, words in of_section:
-            yield f"| `{name}` | {_code(default)} | {escape(words, quote=False)} |"
+    """Yield lines of Markdown: a heading and a table for each section, and the keys of the flags."""
+    for section, members in groupby(sorted(shown_settings(), key=_place), key=_section):
+        yield from (f"\n## `{section}`\n", "| Setting | Default | Meaning |", "| --- | --- | --- |")
+        for setting in members:
+            name = setting.key.removeprefix(f"{section}.")
+            default = CHOSEN_BY_TRAIN.get(setting.key) or _code(setting.text)
+            yield f"| `{name}` | {default} | {escape(setting.words, quote=False)} |"
+    yield "\n## The keys of flags\n\nA config file names these [flags](flags.md) by their keys:\n"
+    yield from (f"- `{flag}`: `{key}`" for key, flag in SET_BY_FLAGS.items())
+
+
+def _section(setting: Setting) -> str:
+    return next(section for section in SECTIONS if setting.key.startswith(f"{section}."))
+
+
+def _place(setting: Setting) -> tuple[int, int, str]:
+    return SECTIONS.index(_section(setting)), setting.key.count(".") > _section(setting).count(".") + 1, setting.key
 
 
 def _code(text: str) -> str:

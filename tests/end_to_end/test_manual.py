@@ -34,10 +34,9 @@ def name_of(page: Path) -> str:
 
 
 PAGES = [path for path in sorted((REPOSITORY / "docs").rglob("*.md")) if script_of(path)] + [REPOSITORY / "README.md"]
-# These guides need a server, or train as a page in CI does. Your own task runs in CI before the export.
-EXHAUSTIVE = """agent code distillation extraction function_calling llama_cpp math ollama reward_model several_gpus vllm
-your_task"""
-IN_CI = [page for page in PAGES if page.parent.name != "guides" or page.stem not in EXHAUSTIVE.split()]
+# These pages need a server, or train as a page in CI does. Your own task runs in CI before the export.
+EXHAUSTIVE = "agent code distillation extraction function_calling math parallelism reward_model serving your_task"
+IN_CI = [page for page in PAGES if page.stem not in EXHAUSTIVE.split()]
 
 
 @pytest.fixture(scope="module")

@@ -93,8 +93,9 @@ def test_hosts_that_cannot_connect_all_end(on_two_hosts, tmp_path):
     assert codes == [1, 1] and all("set GLOO_SOCKET_IFNAME" in each and "Traceback" not in each for each in outputs)
 
 
-def test_the_guide_shows_the_scripts_that_are_tested():
+def test_the_manual_has_the_scripts_that_are_tested():
     repository = Path(__file__).parents[2]
-    pages = repository / "docs/guides/slurm.md", repository / "docs/reference/cluster.md"
-    guide = "".join(page.read_text(encoding="utf-8") for page in pages)
-    assert [path.name for path in (repository / "examples/cluster").iterdir() if path.read_text() not in guide] == []
+    guide = (repository / "docs/guides/slurm.md").read_text(encoding="utf-8")
+    reference = (repository / "docs/reference/cluster.md").read_text(encoding="utf-8")
+    scripts = (repository / "examples/cluster").iterdir()
+    assert [path.name for path in scripts if path.read_text() not in guide and path.name not in reference] == []

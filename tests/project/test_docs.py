@@ -6,6 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+from omegaconf import OmegaConf
+
+from docs.settings_table import settings, shown_settings
+from docs.train_settings import CHOSEN_BY_TRAIN, NOT_FOR_TRAIN, SET_BY_FLAGS
+from nemo_aligner.common.settings import leaves
+from tests.support.commands import DATA, dry_run, invoke  # noqa: F401
+
 REPOSITORY = Path(__file__).parents[2]
 
 
@@ -66,7 +73,23 @@ def test_the_list_of_flags_is_up_to_date():
 def test_the_messages_are_those_of_the_library():
     source = "".join(path.read_text() for path in (REPOSITORY / "nemo_aligner").rglob("*.py"))
     source = re.sub(r'"\n\s*f?"', "", source)  # literals that continue in the next line
-    messages = re.findall(r"\*\*`(.+)`\*\*", (REPOSITORY / "docs/reference/troubleshooting.md").read_text())
+    messages = re.findall(r"\*\*`(.+)`\*\*", (REPOSITORY / "docs/troubleshooting.md").read_text())
     assert len(messages) > 10
     missing = [part for message in messages for part in message.split("…") if part not in source]
     assert missing == []
+
+
+def test_the_settings_page_has_the_defaults_of_train(dry_run, tiny_nemo):  # noqa: F811
+    resolved, _ = dry_run(tiny_nemo, *DATA)
+    literal = [setting for setting in shown_settings() if setting.key not in CHOSEN_BY_TRAIN]
+    values = dict(leaves(OmegaConf.to_container(resolved)))
+    assert len(literal) > 50
+    assert [setting.key for setting in literal if values.get(setting.key, setting.value) != setting.value] == []
+    assert {*CHOSEN_BY_TRAIN, *NOT_FOR_TRAIN, *SET_BY_FLAGS} <= {setting.key for setting in settings()}
+
+
+def test_the_manual_stays_short():
+    pages = [*REPOSITORY.glob("*.md"), *REPOSITORY.glob("docs/**/*.md"), *REPOSITORY.glob("benchmarks/*.md")]
+    words = {str(page.relative_to(REPOSITORY)): len(page.read_text(encoding="utf-8").split()) for page in pages}
+    assert words["README.md"] < 900
+    assert sum(words.values()) - words["DEVELOPING.md"] < 50_000

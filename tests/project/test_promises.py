@@ -88,14 +88,16 @@ def exists(name):
 
 
 def flags(root):
-    """Return each flag of the reference with its command, as in ("train", "--lora")."""
-    sections = re.split(r"(?m)^## ", (root / "docs/reference/flags.md").read_text())[1:]
-    return {
-        (section.split()[0].strip("`"), flag)
-        for section in sections
-        for cell in re.findall(r"(?m)^\| ([^|]*) \|", section)
-        for flag in re.findall(r"`(--?[\w-]+)`", cell)
-    }
+    """Return each flag of the reference with its command, as in ("train", "--lora").
+
+    The page names a flag's commands in the column "Commands", or has a section for each command.
+    """
+    found = set()
+    for section in re.split(r"(?m)^## ", (root / "docs/reference/flags.md").read_text())[1:]:
+        for names, second in re.findall(r"(?m)^\| ([^|]*) \| ([^|]*) \|", section):
+            commands = second.split(", ") if "| Commands |" in section else [section.split()[0].strip("`")]
+            found |= {(command, flag) for command in commands for flag in re.findall(r"`(--?[\w-]+)`", names)}
+    return found
 
 
 def settings(root):
