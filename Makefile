@@ -58,7 +58,9 @@ quickstart: $(INSTALLED)
 
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in the order of collection, in which tests/conftest.py puts the longest, tests/end_to_end, first.
-PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 20
+# By default, malloc returns memory to the system at once, and the tests then spend a tenth of their time in page faults.
+MALLOC := MALLOC_TOP_PAD_=16777216 MALLOC_TRIM_THRESHOLD_=268435456 MALLOC_MMAP_THRESHOLD_=33554432
+PYTEST := OMP_NUM_THREADS=1 $(MALLOC) $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 20
 # The tests of the Triton kernels run in its interpreter, and so in processes of their own. TRITON is the version; the
 # interpreter of 3.6 fails with NumPy 2.4.
 TRITON ?= 3.9.0
@@ -71,9 +73,10 @@ test-core: $(INSTALLED)-test
 	    tests/models/test_rs_actor.py tests/algorithms/test_rs_trainer.py
 
 # A test's marker is its tier; see tests/support/tiers.py.
-test: $(INSTALLED)-test
-	$(PYTEST) -m "not slow and not exhaustive"
+test: test-devices
+	$(PYTEST) -m "not slow and not exhaustive" $(addprefix --ignore=,$(shell cat tests/models/on_any_device.txt))
 
+# The model class's part of `make test`. Its check for wrong devices needs processes of its own.
 test-devices: $(INSTALLED)-test
 	$(PYTEST) --second-device -m "not slow and not exhaustive" @tests/models/on_any_device.txt
 
@@ -153,7 +156,7 @@ test-gpu: $(GPU_INSTALLED)
 gpu-sequence: $(GPU_INSTALLED)
 	$(GPU_PYTHON) -m benchmarks.gpu_sequence $(ARGS)
 
-# The Triton kernels without a GPU: in the interpreter, and compiled. With ARGS, only tests/support/compile_kernels.py.
+# The Triton kernels without a GPU, in the interpreter. With ARGS, tests/support/compile_kernels.py compiles them.
 test-kernels: $(INSTALLED)-test | .triton/$(TRITON)
 	$(if $(ARGS),PYTHONPATH=.triton/$(TRITON) $(BIN)/python -m tests.support.compile_kernels $(ARGS),\
 		$(PYTEST_KERNELS) -m "not exhaustive")

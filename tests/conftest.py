@@ -117,6 +117,14 @@ def workers_in_new_interpreters(monkeypatch):
     monkeypatch.delenv(WORKER_SERVER)
 
 
+@pytest.fixture
+def jobs_in_forks(monkeypatch):
+    """For tests of a Python call's results, to which it does not matter how its job's process starts."""
+    from tests.support.launch import FORKING_SUBPROCESS
+
+    monkeypatch.setattr("nemo_aligner.commands.api.process.subprocess", FORKING_SUBPROCESS)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def exact_matmuls():
     """Float32 means float32: no TF32 in these tests."""

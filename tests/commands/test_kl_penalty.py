@@ -1,7 +1,6 @@
 """`--kl-penalty` in whole runs: the logged log-ratios against transformers, also after a restart in another layout."""
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
@@ -37,9 +36,9 @@ def test_a_resumed_run_ranks_by_the_kl_from_its_starting_model(tiny_hf, tmp_path
     ]  # fmt: skip
     # Lightning leaves its ranks in the environment of earlier tests, where they would pass for those of a launcher.
     environment = {name: value for name, value in environment_outside_the_job().items() if name != "NODE_RANK"}
-    for start, more in ((run_forked, ["1", "--output", "first"]), (subprocess.run, ["2", *later])):
+    for more in (["1", "--output", "first"], ["2", *later]):
         words = [sys.executable, *command, "--max-steps", *more]
-        done = start(words, capture_output=True, text=True, env=environment, timeout=300)
+        done = run_forked(words, environment)
         assert done.returncode == 0, done.stdout + done.stderr
 
     lines = [line for file in Path("run/rollouts").glob("train_rank*") for line in read(file) if line["step"] == 1]

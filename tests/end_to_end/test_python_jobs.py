@@ -16,6 +16,7 @@ import pytest
 import nemo_aligner
 from nemo_aligner.errors import ConfigError
 from tests.support.commands import in_a_process
+from tests.support.launch import environment, run_forked
 from tests.support.mock_endpoint import error, reply, server  # noqa: F401
 from tests.support.tiers import exhaustive_except
 
@@ -92,9 +93,9 @@ def test_the_stop_button_saves_and_the_same_cell_ends_with_the_commands_weights(
 @pytest.mark.slow
 def test_a_finished_run_accepts_a_moved_function_and_rejects_a_changed_one(tiny_hf):
     def printed_by(program):
-        return subprocess.run(
-            [sys.executable, "-c", program], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-        ).stdout
+        Path("script.py").write_text(program)
+        done = run_forked([sys.executable, "script.py"], environment())
+        return done.stdout + done.stderr
 
     first = printed_by(program := call(tiny_hf, max_steps=1))
     assert "nemo_aligner.convert_model(" in first and not re.search(r" --\w|megatron-rs ", first), first
@@ -160,15 +161,15 @@ class ByReward(MegatronGPTRSModel):
 @pytest.mark.slow
 @pytest.mark.parametrize("devices", exhaustive_except([1, 2], 2))
 def test_a_model_class_from_the_script(tiny_nemo, devices):
-    def train(scale, model_class="ByReward"):
+    def train(scale, model_class="ByReward", start=run_forked):
         script = call(tiny_nemo, max_steps=2, devices=devices, run="run")
         script = script.replace("reward=length,", f"reward=length, model_class={model_class},")
         Path("script.py").write_text(
             f"SCALE = {scale}\n{OWN_LOSS}{script}run.metrics.ffill().iloc[-1].to_json('metrics.json')\n"
         )
-        return subprocess.run([sys.executable, "script.py"], capture_output=True, text=True)
+        return start([sys.executable, "script.py"], env=environment(), capture_output=True, text=True)
 
-    done = train(scale=0)
+    done = train(scale=0, start=subprocess.run)
     assert done.returncode == 0, done.stdout + done.stderr
     metrics = json.loads(Path("metrics.json").read_text())
     assert metrics["train_optim/loss"] == metrics["train_optim/grad_norm"] == 0 and metrics["train_optim/nll"] > 1
@@ -201,7 +202,7 @@ class Kinked(MegatronGPTRSModel):
 def train_with_class(model, source, name, ending="", **keywords):
     script = call(model, **keywords).replace("reward=length,", f"reward=length, model_class={name},")
     Path("script.py").write_text(source + script + ending)
-    return subprocess.run([sys.executable, "script.py"], capture_output=True, text=True)
+    return run_forked([sys.executable, "script.py"], environment())
 
 
 @pytest.mark.slow

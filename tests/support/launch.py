@@ -1,13 +1,14 @@
 """Start processes on this machine: gloo ranks that run a function, and Python scripts.
 
-They are forks of a server process that has imported NeMo, which takes seconds, once for all of them. Tests of how a
-process starts use `subprocess` instead.
+They are forks of a server process that has imported NeMo, which takes seconds, once for all of them. So are the
+conversions, jobs and further ranks that such a script starts. Tests of how a process starts use `subprocess` instead.
 """
 
 import contextlib
 import datetime
 import gc
 import importlib
+import multiprocessing
 import os
 import runpy
 import subprocess
@@ -200,15 +201,75 @@ def convert_in_forks() -> None:
         converting.subprocess = SimpleNamespace(run=run_forked)
 
 
+class ForkedProcess:
+    """The part of `subprocess.Popen` with which a Python call starts its job, and Lightning its further ranks.
+
+    The output goes to a pipe if `stdout` is `PIPE`, and otherwise where this process's does.
+    """
+
+    def __init__(self, args, env, cwd=None, stdout=None, start_new_session=False, **_):
+        self.stdout = None
+        with contextlib.ExitStack() as stack:
+            pipe = None
+            if stdout == subprocess.PIPE:
+                reader, writer = os.pipe()
+                self.stdout = os.fdopen(reader, "rb", buffering=0)
+                pipe = stack.enter_context(Connection(writer))
+            arguments = [str(word) for word in args[1:]]
+            self._process = start_fork(_child_main, arguments, cwd or Path.cwd(), env, pipe, start_new_session)
+        self.pid = self._process.pid
+
+    @property
+    def returncode(self) -> int | None:
+        return self._process.exitcode
+
+    def poll(self) -> int | None:
+        return self.returncode
+
+    def wait(self) -> int:
+        self._process.join()
+        return self.returncode
+
+    def send_signal(self, signum: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.pid, signum)
+
+
+FORKING_SUBPROCESS = SimpleNamespace(**{**vars(subprocess), "Popen": ForkedProcess})
+
+
+def _child_main(arguments: list[str], cwd: Path, env: dict[str, str], pipe: Connection | None, has_session: bool):
+    if has_session:
+        os.setsid()
+    if pipe is not None:
+        with pipe:
+            os.dup2(pipe.fileno(), 1)
+            os.dup2(pipe.fileno(), 2)
+    os.getppid = lambda: multiprocessing.parent_process().pid  # a job ends if its parent is not its caller
+    _script_main(arguments, cwd, env, outputs=[])
+
+
+def _start_children_in_forks() -> None:
+    from pytorch_lightning.strategies.launchers import subprocess_script
+
+    from nemo_aligner.commands.api import process
+
+    convert_in_forks()
+    if not torch.cuda.is_available():
+        process.subprocess = FORKING_SUBPROCESS
+        subprocess_script.subprocess = FORKING_SUBPROCESS
+
+
 def _script_main(arguments: list[str], cwd: Path, env: dict[str, str], outputs: list[Path]) -> None:
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
     for descriptor, path in enumerate(outputs, start=1):
         os.dup2(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND), descriptor)
-    convert_in_forks()
+    _start_children_in_forks()
+    is_command = Path(arguments[0]).name in ("megatron-rs", "child.py")
     with contextlib.ExitStack() as stack:
-        if SECOND_DEVICE in env.get("PYTEST_PLUGINS", "") and Path(arguments[0]).name != "megatron-rs":
+        if SECOND_DEVICE in env.get("PYTEST_PLUGINS", "") and not is_command:
             stack.enter_context(importlib.import_module(SECOND_DEVICE).checking())
         _run_program(arguments)
 

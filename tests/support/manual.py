@@ -9,6 +9,7 @@ BLOCK = re.compile(r"(?:<!-- (?P<mark>[^>]*) -->\n)?```(?P<language>bash|python)
 TINY_LINES = 6
 TINY = {
     r"(--max-steps |max_steps=|--epochs )\d+": r"\g<1>1",
+    r"--reward label": r"\g<0> model.rs.sft_steps=2 --max-steps 1",
     r"--batch-size \d+": "--batch-size 2",
     r"--config-name sums": r"\g<0> model.rs.num_rollout_samples=4 model.global_batch_size=4"
     " model.rs.rollout_micro_batch_size=4 model.rs.num_val_samples=2 model.rs.val_rollout_micro_batch_size=2",

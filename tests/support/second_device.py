@@ -14,7 +14,6 @@ import pytest
 import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 DEVICE = torch.device("cpu", 1)
 HOST = torch.device("cpu")
@@ -30,6 +29,15 @@ FACTORIES = {
 
 class WrongDevice(AssertionError):
     pass
+
+
+def tree_leaves(value):
+    """Return the values within nested lists, tuples and dicts. torch's function would take half of the tests' time."""
+    if isinstance(value, dict):
+        value = [*value.values()]
+    if not isinstance(value, list | tuple):
+        return [value]
+    return [leaf for item in value for leaf in tree_leaves(item)]
 
 
 def is_plain(value):

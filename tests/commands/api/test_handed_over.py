@@ -8,13 +8,14 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 import nemo_aligner
+from tests.support.shortcuts import WITH_REPORT
 
 pytestmark = pytest.mark.slow
 PEAK = "def peak(responses, step):\n    return [{0: 5, 1: 9}.get(step[0], 1) + len(x) / 1000 for x in responses]\n"
 
 
 @pytest.fixture
-def train(tiny_hf, tmp_path, monkeypatch):
+def train(tiny_hf, tmp_path, monkeypatch, jobs_in_forks):
     monkeypatch.chdir(tmp_path)
     shutil.copytree(tiny_hf, "model")
     AutoModelForCausalLM.from_pretrained(tiny_hf).bfloat16().save_pretrained("model")
@@ -24,7 +25,8 @@ def train(tiny_hf, tmp_path, monkeypatch):
     return lambda model, **more: nemo_aligner.train(model, **small, **more)
 
 
-def test_the_scores_are_those_of_the_best_model_if_the_last_is_worse(train):
+def test_the_scores_are_those_of_the_best_model_if_the_last_is_worse(train, monkeypatch):
+    monkeypatch.setenv(WITH_REPORT, "1")
     run = train("model", run="run", output="export", max_steps=3, settings={"trainer.rs.val_check_interval": 1})
     assert run.scores.loc["reward", "change"] == pytest.approx(4, abs=0.1)
     assert "steps 0 and 1" in run.report.read_text()
