@@ -148,6 +148,8 @@ model: # keys that are not listed here come from the checkpoint's own config
     # job that is the reward
     response_format: null
     system_column: true # use a column named system or system_prompt as the system message; false: ordinary data
+    # a question that columns maps to messages also gets its row's context and input; false: only its options
+    context_columns: true
     # which turns of a conversation --rollouts trains on; last: those after the last user message. SFT chooses all for
     # files without rewards
     assistant_turns: last
@@ -296,7 +298,7 @@ model: # keys that are not listed here come from the checkpoint's own config
       # partial credit and 4 do better, the lowest 2 are skipped too
       skip_unsolved: false
       # without a threshold: train on no response with its step's lowest reward, unless all rewards of the step are
-      # equal and positive
+      # equal and positive; binary: only if all its rewards are 0 or 1, and not in the SFT warm-up
       skip_failed: false
       # control experiment: train on the same number of randomly chosen responses; not with max_rollouts_per_prompt
       at_random: false

@@ -354,7 +354,10 @@ class RSTrainer(Position):
         """Return the lowest reward that is no failure among the rollouts of all replicas."""
         own = {rollout.reward for rollout in rollouts if not rollout.prompt.is_stand_in}
         rewards = [reward for reward in chain(*of_all_replicas(own)) if reward is not None]
-        threshold = passing_threshold(rewards)
+        rule = self.selection.settings.skip_failed
+        if self.is_supervised and rule == "binary":
+            return None
+        threshold = passing_threshold(rewards, rule)
         # References are correct, and a length penalty must not drop the longest one. They fail only all together.
         if self.is_supervised and threshold is not None and any(reward >= threshold for reward in rewards):
             return None

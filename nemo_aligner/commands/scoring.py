@@ -64,7 +64,8 @@ def score_file(path: Path, rewards: Rewards, form: RecordForm, output: Path | No
     with JobFolder(target.with_name(f".scoring-{target.name}"), saved) as owner:
         owner.outputs.adopt(path) if output is None else owner.claim_output(output)
         rules = JobRules.read(owner.folder)
-        rewards, form = rules.applied_to(rewards), without_unlabelled(form, [str(path)], rewards)
+        form = without_unlabelled(rules.reading(form), [str(path)], rewards)
+        rewards = rules.applied_to(rewards)
         file = ResponseFile(str(path), form, default_reward=1.0)
         survey = _Survey(file, FileCheck(path, rewards.is_vote), rewards.is_vote)
         given = OF_A_RUN if "step" in file.records.columns else ()

@@ -1,7 +1,8 @@
 """Converts what earlier releases stored to today's form, so that no other module has to know their formats.
 
 Everything is converted in memory as it is read. So no stored file is rewritten, read-only data opens, and a kill loses
-nothing. Format 1 is that of 0.7.0 to 0.14.0, and older data has no number; see `stored_files.py`.
+nothing. Format 1 is that of 0.7.0 to 0.14.0, and older data has no number; see `stored_files.py`. Settings of format 2
+are from 0.15.0.
 """
 
 import contextlib
@@ -40,7 +41,10 @@ _BEFORE_THEIR_KEYS = {
     "model.rs.rounding": "nearest",
     "model.rs.sft_batch_size": None,
 }
-_BEFORE_WHOLE_SFT = {"model.data.drop_last": True, "model.data.assistant_turns": "last"}  # up to 0.15.0
+_FORMAT_OF_0_15 = 2
+_SKIP_FAILED = "model.rs.selection.skip_failed"
+_UP_TO_0_15 = {"model.data.drop_last": True, "model.data.assistant_turns": "last", "model.data.context_columns": False}
+_JOB_RULES_UP_TO_0_15 = {"context_columns": False, "skip_failed": "binary"}
 # Up to 0.14.0, these modules stood at the top of the package.
 _NEW_PARENTS = {
     "checkpoint": "hf_weights",
@@ -75,8 +79,12 @@ def upgraded_settings(stored: Mapping[str, Any], checkpoint: Path) -> dict[str, 
     """
     settings = dict(stored)
     check_format(number := settings.pop(FORMAT_KEY, 0), SETTINGS_FORMAT, checkpoint)
-    settings = _BEFORE_WHOLE_SFT | settings
     if number == SETTINGS_FORMAT:
+        return settings
+    settings = _UP_TO_0_15 | settings
+    if settings.get(_SKIP_FAILED) is True:
+        settings[_SKIP_FAILED] = "binary"
+    if number == _FORMAT_OF_0_15:
         return settings
     implicit: dict[str, object] = {**_BEFORE_THEIR_KEYS}
     if "trainer.precision" not in stored and _READING not in stored:  # up to 0.2.0
@@ -122,10 +130,11 @@ def upgrade_run_config(content: dict[str, Any], path: Path) -> None:
     """Upgrade the YAML file that a run has saved, in place, and add what the run did before it had these settings."""
     check_format(number := content.pop(FORMAT_KEY, 0), SETTINGS_FORMAT, path)
     if number < SETTINGS_FORMAT:
+        content["model"].setdefault("data", {}).setdefault("context_columns", False)
+    if number < _FORMAT_OF_0_15:
         _remove_retired(content)
         content["model"]["rs"].setdefault("rounding", "nearest")  # before 0.10.0
-        data = content["model"].setdefault("data", {})
-        data.setdefault("labelled_column", "")  # before 0.11.0, rows without a label were kept
+        content["model"]["data"].setdefault("labelled_column", "")  # before 0.11.0, rows without a label were kept
 
 
 def _remove_retired(section: dict[str, Any], prefix: str = "") -> dict[str, object]:
@@ -275,16 +284,18 @@ def read_rules(path: Path) -> dict[str, Any]:
     number, stored = read_numbered_record(path, SETTINGS_FORMAT)
     if number == SETTINGS_FORMAT or not stored:
         return stored
+    if number == _FORMAT_OF_0_15:
+        return stored | _JOB_RULES_UP_TO_0_15
     sees = {reward: view for reward, view in stored["sees"].items() if view not in _RETIRED_RULES}
     sees |= {key: _full_view(path.parent, key.partition("=")[2]) for key, view in sees.items() if view == "full"}
-    return {"sees": sees, "environment_weight": stored["environment_weight"]}
+    return {"sees": sees, "environment_weight": stored["environment_weight"], **_JOB_RULES_UP_TO_0_15}
 
 
 def read_job(path: Path, default_precision: str) -> dict[str, Any]:
     """Return the content of a job.json. Raises ConfigError for a later format."""
     number, stored = read_numbered_record(path, SETTINGS_FORMAT)
     return (
-        stored if number == SETTINGS_FORMAT else {"--precision": default_precision, "--rounding": "nearest", **stored}
+        stored if number >= _FORMAT_OF_0_15 else {"--precision": default_precision, "--rounding": "nearest", **stored}
     )
 
 
@@ -306,7 +317,7 @@ def is_caused_by_upgrade(job: Path, changed: Collection[str], carried: Collectio
     return (
         bool(changed)
         and {*changed} <= _FOUND_BY_A_JOB | of_models
-        and read_numbered_record(job, SETTINGS_FORMAT)[0] < SETTINGS_FORMAT
+        and read_numbered_record(job, SETTINGS_FORMAT)[0] < _FORMAT_OF_0_15
     )
 
 

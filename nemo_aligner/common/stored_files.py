@@ -16,7 +16,7 @@ from nemo_aligner.errors import ConfigError
 PRIVATE = 0o600  # the mode of a file that can hold an API key
 EARLIER_SCORES = "earlier_scores"  # in a run's folder, with a subfolder `step_N` for each change of the reward
 FORMAT_KEY = "format"
-SETTINGS_FORMAT = 2  # of the settings in a checkpoint, a run's YAML file, and a job's job.json and rules.json
+SETTINGS_FORMAT = 3  # of the settings in a checkpoint, a run's YAML file, and a job's job.json and rules.json
 INPUTS_FORMAT = 2  # of a run's inputs.json and pending.json
 
 

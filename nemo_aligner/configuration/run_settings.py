@@ -32,7 +32,7 @@ TRACKED_KEYS = (
     *DROPOUTS, "seed", "global_batch_size", "data.data_prefix", "data.splits_string", "data.held_out", "data.in_order",
     "data.seq_length", "data.columns", "data.system_prompt", "data.system_column", "data.assistant_turns", "optim",
     "data.chat_template_kwargs", "data.labels", "data.response_format", "data.every_turn", "peft.peft_scheme",
-    "data.skip_validation_prompts", "data.added_prompt", "data.first_choice", "data.drop_last",
+    "data.skip_validation_prompts", "data.added_prompt", "data.first_choice", "data.drop_last", "data.context_columns",
     *(f"rs.{name}" for name, field in RSSettings.__pydantic_fields__.items() if not field.exclude),
 )  # fmt: skip
 # These change how gradients and parameters are communicated; only the type of the former changes results.

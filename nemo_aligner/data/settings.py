@@ -101,6 +101,11 @@ class DataSettings(OpenSection):
     system_column: bool = Field(
         True, description="use a column named system or system_prompt as the system message; false: ordinary data"
     )
+    context_columns: bool = Field(
+        True,
+        description="a question that columns maps to messages also gets its row's context and input; false: only its "
+        "options",
+    )
     assistant_turns: Literal["last", "all"] = Field(
         "last",
         description="which turns of a conversation --rollouts trains on; last: those after the last user message. "

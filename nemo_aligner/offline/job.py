@@ -89,6 +89,7 @@ class Job(contextlib.ExitStack):
         self._folder, self.hosts = folder, HostReport()
         self._layouts: dict[str, tuple[int, int]] = {}  # of the local models; the first process plans them
         self._num_models = len(models)
+        settings = rules.reading_and_selecting(settings)
         for line in carried_in_words(settings.carried):
             say(line)
         with waiting("reading the prompts"):

@@ -1,4 +1,4 @@
-"""The settings that a resumed job keeps: what its rewards see, and the weight of `get_reward`."""
+"""The settings that a resumed job keeps: how it reads rows, scores responses and selects them."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -7,10 +7,11 @@ from pathlib import Path
 from nemo_aligner.common import migration
 from nemo_aligner.common.stored_files import SETTINGS_FORMAT, write_record
 from nemo_aligner.data.nlp.prompt_records import RecordForm
-from nemo_aligner.offline.settings import Rewards
+from nemo_aligner.offline.settings import OfflineSettings, Rewards
 from nemo_aligner.rewards.functions.reasoning_view import Sees, resumed_view
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.unlabelled_rows import find_labelled_column
+from nemo_aligner.sampling.failure import SkipFailed
 
 RULES = "rules.json"  # in a job's work folder
 
@@ -22,10 +23,14 @@ class JobRules:
     Attributes:
         sees: the resolved `--reward-sees` value of each reward, keyed by the reward's name and target.
         environment_weight: the weight of the environment's reward; None if it has not been decided.
+        context_columns: as in `RecordForm`.
+        skip_failed: as in `DatasetSettings`.
     """
 
     sees: Mapping[str, Sees] = field(default_factory=dict)
     environment_weight: float | None = None
+    context_columns: bool = True
+    skip_failed: SkipFailed = True
 
     @classmethod
     def read(cls, folder: Path) -> "JobRules":
@@ -34,6 +39,15 @@ class JobRules:
 
     def write(self, folder: Path) -> None:
         write_record(folder / RULES, asdict(self), SETTINGS_FORMAT)
+
+    def reading(self, form: RecordForm) -> RecordForm:
+        """Return `form` with the job's way to read a mapped question."""
+        return replace(form, context_columns=form.context_columns and self.context_columns)
+
+    def reading_and_selecting(self, settings: OfflineSettings) -> OfflineSettings:
+        """Return `settings` with the job's ways to read a mapped question and to recognize failed responses."""
+        selection = replace(settings.selection, skip_failed=self.skip_failed)
+        return replace(settings, form=self.reading(settings.form), selection=selection)
 
     def applied_to(self, rewards: Rewards) -> Rewards:
         """Return the reward settings with their automatic values replaced by the values that this job has kept.

@@ -35,10 +35,10 @@ def without_failures(selection: DatasetSettings, rollouts: Iterable[Rollout]) ->
         if rollout.reward is not None and rollout.is_judged and (acceptance is None or acceptance.passes(rollout))
     }
     if acceptance is None:
-        threshold = passing_threshold(rewards)
+        threshold = passing_threshold(rewards, selection.skip_failed)
         selection = replace(selection, min_reward=threshold)
         rewards = {reward for reward in rewards if threshold is not None and reward >= threshold}
-    return replace(selection, writes_threshold=has_failures(rewards))
+    return replace(selection, writes_threshold=selection.skip_failed is True and has_failures(rewards))
 
 
 def first_wanted(rollouts: Sequence[Rollout], selection: DatasetSettings) -> list[Rollout]:

@@ -15,6 +15,7 @@ from nemo_aligner.rewards.functions.reasoning_view import Sees
 from nemo_aligner.rewards.names import is_majority_vote
 from nemo_aligner.rewards.sources import RewardSource
 from nemo_aligner.run.loading.options import NO_OPTIONS, ModelOptions
+from nemo_aligner.sampling.failure import SkipFailed
 
 Format = Literal["rollouts", "sft", "preference"]
 
@@ -49,6 +50,7 @@ class DatasetSettings:
         threshold_on: the name of the reward to which `min_reward` applies; None for the sum.
         with_reasoning: examples include the responses' reasoning.
         writes_threshold: SFT examples have a column with `min_reward`.
+        skip_failed: which responses have failed if there is no threshold; see `passing_threshold`.
     """
 
     num_samples: int = 1
@@ -59,6 +61,7 @@ class DatasetSettings:
     threshold_on: str | None = None
     with_reasoning: bool = True
     writes_threshold: bool = field(default=False, repr=False)
+    skip_failed: SkipFailed = field(default=True, repr=False)
 
     @property
     def identity(self) -> str:

@@ -62,10 +62,10 @@ class SelectionSettings(Section):
         description="without a threshold: skip prompts whose responses all tie below the step's highest reward. "
         "If 6 prompts have low partial credit and 4 do better, the lowest 2 are skipped too",
     )
-    skip_failed: bool = Field(
+    skip_failed: bool | Literal["binary"] = Field(
         False,
         description="without a threshold: train on no response with its step's lowest reward, unless all rewards of "
-        "the step are equal and positive",
+        "the step are equal and positive; binary: only if all its rewards are 0 or 1, and not in the SFT warm-up",
     )
     at_random: bool = Field(
         False,

@@ -119,7 +119,7 @@ def test_what_the_stored_state_does_not_fit_is_refused(key, value, old):
 
 
 def test_the_state_of_a_trainer_has_the_settings_with_it_and_is_read_at_once(tmp_path, monkeypatch):
-    torch.save({"rs_trainer": COUNTERS, "rs_settings": {"format": 2, **settings()}}, tmp_path / "common.pt")
+    torch.save({"rs_trainer": COUNTERS, "rs_settings": {"format": 3, **settings()}}, tmp_path / "common.pt")
     reads, load = [], torch.load
     monkeypatch.setattr(torch, "load", lambda file, **options: reads.append(file) or load(file, **options))
     state = retrieve_custom_trainer_state_dict(type("Trainer", (), {"ckpt_path": str(tmp_path)}))

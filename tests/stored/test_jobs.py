@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from nemo_aligner.data.nlp import prompt_records
+from nemo_aligner.offline.job_rules import JobRules
+from nemo_aligner.sampling.failure import passing_threshold
 from tests.stored.samples import NEWEST, unpack
 from tests.support.commands import command
 from tests.support.files import files, read, write
@@ -102,3 +105,15 @@ def test_a_setting_that_the_user_cannot_restore_hands_over_the_responses(repeat)
 def test_scoring_continues(repeat, sign):
     assert sign in repeat()
     assert [row["reward"] for row in read("responses.jsonl")] == [3, 4, 3, 4] * 14
+
+
+@pytest.mark.parametrize("case", ["0.15.0 generate"])
+def test_a_job_keeps_the_rules_of_0_15(repeat):
+    rules = JobRules.read(Path(WORK["generate"]))
+    row = {"q": "Where?", "context": "In Rome."}
+    form = prompt_records.RecordForm(columns=(("messages", "q"),))
+    assert prompt_records.read(row, form)[0]["messages"][0]["content"] == "In Rome.\n\nWhere?"
+    assert prompt_records.read(row, rules.reading(form))[0]["messages"][0]["content"] == "Where?"
+    assert passing_threshold([-1, 1], rules.skip_failed) is None and passing_threshold([0, 1], rules.skip_failed) == 1
+    repeat()
+    assert all("min_reward" not in example for example in read("sft.jsonl"))

@@ -47,11 +47,18 @@ def test_a_run_keeps_the_view_that_its_trial_of_the_opening_tag_found(tmp_path, 
     assert migration.upgraded_settings(stored, tmp_path / "checkpoints" / "last")[SEES] == view
 
 
-def test_numbered_settings_get_only_what_sft_did_up_to_0_15():
-    upgraded = migration.upgraded_settings({"format": 2, "model.seed": 1}, Path("checkpoint"))
-    assert upgraded == {"model.seed": 1, "model.data.drop_last": True, "model.data.assistant_turns": "last"}
-    with pytest.raises(ConfigError, match="checkpoint has format 3"):
-        migration.upgraded_settings({"format": 3}, Path("checkpoint"))
+def test_the_settings_of_0_15_keep_the_rules_of_that_release():
+    stored = {"model.seed": 1, "model.rs.selection.skip_failed": True}
+    assert migration.upgraded_settings({"format": 2, **stored}, Path("checkpoint")) == {
+        "model.seed": 1,
+        "model.rs.selection.skip_failed": "binary",
+        "model.data.drop_last": True,
+        "model.data.assistant_turns": "last",
+        "model.data.context_columns": False,
+    }
+    assert migration.upgraded_settings({"format": 3, **stored}, Path("checkpoint")) == stored
+    with pytest.raises(ConfigError, match="checkpoint has format 4"):
+        migration.upgraded_settings({"format": 4}, Path("checkpoint"))
 
 
 def test_a_config_file_loses_retired_settings_and_says_so_if_one_was_on(monkeypatch):

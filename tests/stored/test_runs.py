@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from omegaconf import OmegaConf
 from safetensors.torch import load_file
 
 from nemo_aligner.convert.export import nemo_to_hf
@@ -72,6 +73,9 @@ def test_a_run_with_an_environment_continues(tmp_path, version):
     arguments = json.loads((folder / "jobs.json").read_text())["train_episodes"]
     output = assert_continues(folder / "episodes", lambda: finish(COMMAND, arguments, folder))
     assert ("scored again" in output) == (version == "0.4.0")
+    model = OmegaConf.load(folder / "episodes.yaml").model
+    assert model.rs.selection.skip_failed == ("binary" if version == "0.15.0" else False)
+    assert not model.data.context_columns
 
 
 @pytest.mark.slow

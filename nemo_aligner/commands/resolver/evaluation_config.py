@@ -68,6 +68,7 @@ def _with_prompting(settings: OfflineSettings, flags: Flags, cfg: DictConfig) ->
         "system_prompt",
         "chat_template_kwargs",
         "system_column",
+        "context_columns",
         "every_turn",
         "added_prompt",
         "first_choice",

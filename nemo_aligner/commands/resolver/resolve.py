@@ -25,6 +25,8 @@ from nemo_aligner.run.loading.pretrained_config import stored_config
 from nemo_aligner.run.memory.plan import training_problem
 from nemo_aligner.run.memory.sizing import RANK, SCHEME, TARGETS, Sizing
 
+_CONTEXT_COLUMNS = "model.data.context_columns"
+
 
 @dataclass(frozen=True)
 class Resolution:
@@ -86,6 +88,8 @@ def resolve(request: TrainRequest, stored: DictConfig, rms: float | None = None)
     if earlier is not None:
         _keep_validation_set(draft, earlier, bool(data.validation))
         draft.choose(_same_adapters(earlier))
+        # The automatic choices read the rows, before the checkpoint's settings apply.
+        draft.choose([Choice(_CONTEXT_COLUMNS, earlier.model.data.context_columns, AS_BEFORE, Origin.RESUMED)])
     draft.choose(automatic.choices(stored, data, draft, earlier))
     if draft.settings.exp_manager.create_wandb_logger:
         draft.set("exp_manager.wandb_logger_kwargs.name", folder.name, Origin.AUTOMATIC, "the run's name")

@@ -62,7 +62,7 @@ class RecordForm:
         encoding, delimiter: of the file; see `RecordFile`.
         replaced_system_prompt: a system prompt that was added to the chats earlier, and that `system_prompt` replaces.
         system_column, allow_empty_prompts, assistant_turns, every_turn, accepted_answers, several_answers,
-            whole_lists: see `DataSettings`.
+            whole_lists, context_columns: see `DataSettings`.
         chat_template_kwargs: the setting of that name as JSON; "" if it has no entries.
         keeps_originals: whether records keep the original columns of their rows under `ORIGINAL`. All commands set it.
         target_labels: the label set, if SFT learns its names.
@@ -94,6 +94,7 @@ class RecordForm:
     answer_marks: AnswerMarks | None = field(default=None, repr=False)
     added_prompt: str = field(default="", repr=False)
     first_choice: int | None = field(default=None, repr=False)
+    context_columns: bool = field(default=True, repr=False)
 
     def identity(self) -> dict[str, object]:
         """Return what saved responses depend on, by the fields' names.
@@ -160,6 +161,7 @@ class RecordForm:
             answer_marks=(marks[0], marks[1], marks[2]) if marks else None,
             added_prompt=settings.added_prompt or "",
             first_choice=settings.first_choice,
+            context_columns=settings.context_columns,
         )
 
     def mapped(self, row: dict) -> dict:
@@ -334,7 +336,7 @@ def read_mapped(record: dict, form: RecordForm) -> tuple[dict, Reading]:
         reading = as_it_is(record, marks) if is_text else read_form(record, marks, first)
         mapped = dict(form.columns).get("messages")
         if "{" not in (mapped or ""):  # a template is the whole message
-            reading = with_its_parts(reading, record, first, mapped)
+            reading = with_its_parts(reading, record, first, mapped if form.context_columns else None)
         reading = without_second_template(reading, record, form.answer_marks)
         tools = {key: without_nulls(parsed(record[key])) for key in _OF_TEMPLATE if record.get(key)}
     except RecursionError:

@@ -58,6 +58,11 @@ def test_train_skips_them(one_process, rewards, passing):
     assert trained_prompts(rewards, {"selection": {"skip_failed": True}}) == passing
 
 
+@pytest.mark.parametrize(("rewards", "passing"), [([0, 1, 0, 1], [1, 3]), ([-1, 1, -1, 1], [0, 1, 2, 3])])
+def test_the_binary_rule_skips_only_among_zeros_and_ones(one_process, rewards, passing):
+    assert trained_prompts(rewards, {"selection": {"skip_failed": "binary"}}) == passing
+
+
 @pytest.mark.parametrize("rewards", [rewards for rewards, _ in CASES if None not in rewards])
 def test_the_hydra_scripts_defaults_train_on_them(one_process, rewards):
     assert trained_prompts(rewards, {}) == [0, 1, 2, 3]

@@ -34,7 +34,7 @@ _USED = (
         f"model.data.{name}"
         for name in (
             "columns", "system_prompt", "system_column", "chat_template_kwargs", "reset_position_ids",
-            "reset_attention_mask",
+            "reset_attention_mask", "context_columns",
         )
     ),
 )  # fmt: skip
