@@ -1,13 +1,11 @@
 """Says how `megatron-rs train` treats each setting, for settings.md. A test compares this with a resolved run."""
 
-from dataclasses import fields
-
 from nemo_aligner.configuration.flags import DECLARED, spelled
-from nemo_aligner.generation.settings import SamplingParams
 
 _CHECKPOINTS = "exp_manager.checkpoint_callback_params"
 _LORA = "model.peft.lora_tuning"
 _AUTOMATIC = "automatic"
+_SAMPLING = ("repetition_penalty", "temperature", "top_k", "top_p", "use_greedy")
 
 # The page lists these with their flags only, since flags.md describes them.
 SET_BY_FLAGS = {
@@ -45,7 +43,7 @@ CHOSEN_BY_TRAIN = {
     "model.rs.generation.speculative_samples": "`true`, except with `judge`",
     "model.rs.memory.longest_prompt": "counted in the data",
     "model.rs.memory.reserved_gib": "[measured](parallelism.md#the-memory-plan)",
-    **{f"model.rs.val_sampling_params.{field.name}": "as in training" for field in fields(SamplingParams)},
+    **{f"model.rs.val_sampling_params.{name}": "as in training" for name in _SAMPLING},
     "model.rs.retry.rounds": "[automatic](training.md#retries-and-skipped-prompts)",
     "model.rs.selection.skip_failed": "`true`",
     "model.rs.selection.skip_unsolved": "`true` without `-n`",

@@ -123,8 +123,7 @@ def test_the_state_of_a_trainer_has_the_settings_with_it_and_is_read_at_once(tmp
     reads, load = [], torch.load
     monkeypatch.setattr(torch, "load", lambda file, **options: reads.append(file) or load(file, **options))
     state = retrieve_custom_trainer_state_dict(type("Trainer", (), {"ckpt_path": str(tmp_path)}))
-    implicit = {"model.data.drop_last": True, "model.data.assistant_turns": "last"}
-    assert state == {**COUNTERS, "settings": implicit | settings()}
+    assert state == {**COUNTERS, "settings": settings()}
     assert reads == [tmp_path / "common.pt"]
 
 

@@ -74,7 +74,7 @@ def test_a_run_with_an_environment_continues(tmp_path, version):
     output = assert_continues(folder / "episodes", lambda: finish(COMMAND, arguments, folder))
     assert ("scored again" in output) == (version == "0.4.0")
     model = OmegaConf.load(folder / "episodes.yaml").model
-    assert model.rs.selection.skip_failed == ("binary" if version == "0.15.0" else False)
+    assert (model.rs.selection.get("skip_failed") == "binary") == (version == "0.15.0")
     assert not model.data.context_columns
 
 
