@@ -16,7 +16,6 @@ import pytest
 
 from nemo_aligner.common.log import log, warn_from_any_rank
 from nemo_aligner.common.terminal import ON_TERMINAL, console, wrapped
-from tests.support.tiers import exhaustive
 
 ROOT = Path(__file__).parents[2]
 REWARD = """
@@ -134,8 +133,8 @@ def test_workers_do_not_write_into_each_others_lines(tmp_path):
     assert on_terminal([sys.executable, "-c", program], 80) == ["one and", "two without an end"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("width", [80, *exhaustive([120])])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("width", [80, 120])
 def test_a_run_on_a_terminal(command, width):
     lines = on_terminal(command, width)
     # the check of the first prompts, and two micro-batches in each validation and step

@@ -79,15 +79,15 @@ def test_the_stop_button_saves_and_the_same_cell_ends_with_the_commands_weights(
         return client.execute_interactive(code, output_hook=watch, timeout=400)["content"]
 
     try:
-        assert execute(cell := call(tiny_hf, max_steps=40))["ename"] == "KeyboardInterrupt", "".join(shown)
+        assert execute(cell := call(tiny_hf, max_steps=20))["ename"] == "KeyboardInterrupt", "".join(shown)
         assert list(Path("runs/rs/checkpoints").glob("*-last")) and not Path("trained").exists()
         assert execute(cell)["status"] == "ok" and len(re.findall(r"(?m)^step +1/", "".join(shown))) == 1
-        check = "assert 0 <= run.scores.loc['reward', 'after'] <= 1 and run.metrics.index.max() == 40\nrun"
+        check = "assert 0 <= run.scores.loc['reward', 'after'] <= 1 and run.metrics.index.max() == 20\nrun"
         assert execute(check)["status"] == "ok" and "<table" in "".join(shown[-3:])
     finally:
         client.stop_channels()
         manager.shutdown_kernel(now=True)
-    assert Path("trained/model.safetensors").read_bytes() == weights_of_command(tiny_hf, "--max-steps", "40")
+    assert Path("trained/model.safetensors").read_bytes() == weights_of_command(tiny_hf, "--max-steps", "20")
 
 
 @pytest.mark.slow

@@ -188,10 +188,15 @@ def rollouts_with_slots_for(actor, max_rows: int) -> dict:
         return rollouts_of(generating(actor, max_rows=max_rows))
 
 
+def ending_early(actor):
+    """For checks of how rows are placed, which is decided before they have many tokens."""
+    return mock.patch.dict(actor._sampling_params, use_greedy=False, end_strings=list(string.printable))
+
+
 def rows_in_micro_batches(actor, num_prompts: int, num_rollouts: int) -> list[int]:
     """Most rows in flight in each micro-batch for a batch of this size that follows a larger one."""
     rows = ragged_rows(num_prompts, actor.tokenizer.eos_id)
-    with mock.patch.object(engine, "MicroBatch", WatchedMicroBatch):
+    with mock.patch.object(engine, "MicroBatch", WatchedMicroBatch), ending_early(actor):
         generating(actor).infer(batch_of(actor, [[7, 8]] * 20))
         micro_batches = actor.sampler.generator._engine.micro_batches
         for each in micro_batches:
@@ -215,6 +220,7 @@ def slots_in_micro_batches(actor) -> tuple[list[int], float]:
     with (
         mock.patch.object(micro_batch, "usable_memory", usable_memory),
         mock.patch.object(engine, "MicroBatch", noted_micro_batch),
+        ending_early(actor),
     ):
         generating(actor).infer(batch_of(actor, [[7, 8]] * 200))
     return [each._scheduler.num_slots for each in micro_batches], 1 - usable_memory(

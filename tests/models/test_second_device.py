@@ -18,22 +18,20 @@ class Weighted(MegatronGPTRSModel):
         return -columns["rewards"] * logprobs
 
 
-def places_of_results(rank, removes_copy):
-    if removes_copy:
-        token_columns.to_device_async = lambda tensor, device: tensor
+def places_of_results(rank):
+    """Also checks that the same loss is refused once a copy to the device has been removed."""
     with second_device.checking():
         policy = tiny_policy(Weighted)
         batch = policy.infer({"text": torch.tensor([[5, 6], [7, 8]]), "length": torch.tensor([2, 2])})
         batch["mask"] = create_mask(batch["response_tokens"][:, 1:], batch["prompt_lengths"], batch["response_lengths"])
         policy.get_loss_and_metrics(batch | {"rewards": torch.ones(2)}, forward_only=False)
         on_host = {name: column.cpu() for name, column in batch.items()}
-        return [second_device.place_of(policy.token_logprobs(each)) for each in (batch, on_host)]
+        places = [second_device.place_of(policy.token_logprobs(each)) for each in (batch, on_host)]
+        token_columns.to_device_async = lambda tensor, device: tensor
+        with pytest.raises(second_device.WrongDevice, match="mul of host and device tensors"):
+            policy.get_loss_and_metrics(batch | {"rewards": torch.ones(2)}, forward_only=False)
+        return places
 
 
-def test_log_probabilities_lie_on_the_device_of_their_batch():
-    assert run_ranks(places_of_results, 1, False) == [[second_device.DEVICE, second_device.HOST]]
-
-
-def test_a_removed_copy_is_caught():
-    with pytest.raises(RuntimeError, match="WrongDevice: mul of host and device tensors"):
-        run_ranks(places_of_results, 1, True)
+def test_log_probabilities_lie_on_the_device_of_their_batch_and_a_removed_copy_is_caught():
+    assert run_ranks(places_of_results, 1) == [[second_device.DEVICE, second_device.HOST]]

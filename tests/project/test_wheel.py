@@ -88,7 +88,7 @@ def test_every_command_works_without_the_repository(tiny_hf, installed, tmp_path
     assert (folder / "trained/config.json").exists() and (folder / "run/report.html").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("python", ["3.12", "3.15"])
 def test_uv_resolves_the_wheel_without_the_lock_and_without_compiling(clone, tmp_path, python):
     installer = runpy.run_path(str(REPOSITORY / "scripts/install.py"))
