@@ -73,7 +73,7 @@ def test_a_run_with_an_environment_continues(tmp_path, version):
     arguments = json.loads((folder / "jobs.json").read_text())["train_episodes"]
     output = assert_continues(folder / "episodes", lambda: finish(COMMAND, arguments, folder))
     assert ("scored again" in output) == (version == "0.4.0")
-    model = OmegaConf.load(folder / "episodes.yaml").model
+    model = OmegaConf.load(folder / "episodes/.megatron-rs/settings.yaml").model
     assert (model.rs.selection.get("skip_failed") == "binary") == (version == "0.15.0")
     assert not model.data.context_columns
 
