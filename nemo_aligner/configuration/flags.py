@@ -16,8 +16,7 @@ from nemo_aligner.rewards.names import GRADERS
 FUNCTION = "path/to/file.py:function or package.module.function"
 REWARD_SEES = (
     "What a reward gets: answer, or full for the response with its reasoning; full_without_tag leaves out an opening "
-    "tag that the prompt wrote, as TRL does. Give one for all rewards, or one per reward (default: the function's "
-    "attribute reward_sees, or else answer)"
+    "tag that the prompt wrote, as TRL does (default: the function's attribute reward_sees, or else answer)"
 )
 _TRAIN, _OFFLINE = ("train",), ("generate", "evaluate")
 _SAMPLING = (*_TRAIN, *_OFFLINE)
@@ -189,7 +188,7 @@ class Flags:
         commands=_ALL,
     )
     reward_sees: list[str] | None = flag(
-        None, "Reward", REWARD_SEES, commands=_ALL, metavar="VIEW"
+        None, "Reward", f"{REWARD_SEES}. Give one for all rewards, or one per reward", commands=_ALL, metavar="VIEW"
     )
     completions: Literal["text", "messages"] | None = flag(
         None, "Reward",

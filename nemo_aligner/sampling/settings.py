@@ -6,6 +6,7 @@ from pydantic import Field
 from pydantic.dataclasses import dataclass
 
 from nemo_aligner.common.settings import Section
+from nemo_aligner.sampling.failure import SkipFailed
 
 
 @dataclass(frozen=True)
@@ -62,7 +63,7 @@ class SelectionSettings(Section):
         description="without a threshold: skip prompts whose responses all tie below the step's highest reward. "
         "If 6 prompts have low partial credit and 4 do better, the lowest 2 are skipped too",
     )
-    skip_failed: bool | Literal["binary"] = Field(
+    skip_failed: SkipFailed = Field(
         False,
         description="without a threshold: train on no response with its step's lowest reward, unless all rewards of "
         "the step are equal and positive; binary: only if all its rewards are 0 or 1, and not in the SFT warm-up",

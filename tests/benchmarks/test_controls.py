@@ -1,5 +1,7 @@
 """The references of the control tasks are right, and so is the summary of their results. The runs take hours."""
 
+import hashlib
+
 import pandas as pd
 
 from benchmarks.learning import controls
@@ -14,6 +16,13 @@ def test_the_references_are_right(tmp_path):
     assert set(MathAnswer()(problems.text, problems.response, problems.answer)) == {1.0}
     instructions = pd.read_json(tmp_path / "instructions/reference.jsonl", lines=True)
     assert set(Constraints()(instructions.response, instructions.constraints)) == {1.0}
+
+
+def test_the_word_problems_are_those_behind_the_recorded_results(tmp_path):
+    write_tasks(tmp_path)
+    for name, checksum in (("train", "666e0e9be5905b51"), ("heldout", "0f94a2f7df938ee9")):
+        content = (tmp_path / f"word_problems/{name}.jsonl").read_bytes()
+        assert hashlib.sha256(content).hexdigest().startswith(checksum)
 
 
 def test_results_are_means_over_the_seeds_with_their_errors():

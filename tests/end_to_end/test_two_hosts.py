@@ -97,5 +97,6 @@ def test_the_manual_has_the_scripts_that_are_tested():
     repository = Path(__file__).parents[2]
     guide = (repository / "docs/guides/slurm.md").read_text(encoding="utf-8")
     reference = (repository / "docs/reference/cluster.md").read_text(encoding="utf-8")
-    scripts = (repository / "examples/cluster").iterdir()
-    assert [path.name for path in scripts if path.read_text() not in guide and path.name not in reference] == []
+    scripts = {path.name: path.read_text() for path in (repository / "examples/cluster").iterdir()}
+    assert scripts.pop("requeue.sbatch") in guide
+    assert [name for name in scripts if f"`{name}`" not in reference] == []

@@ -32,7 +32,7 @@ class WrongDevice(AssertionError):
 
 
 def tree_leaves(value):
-    """Return the values within nested lists, tuples and dicts. torch's function would take half of the tests' time."""
+    """Return the values within nested lists, tuples and dicts."""
     if isinstance(value, dict):
         value = [*value.values()]
     if not isinstance(value, list | tuple):

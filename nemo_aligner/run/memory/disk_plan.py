@@ -1,4 +1,4 @@
-"""What a run writes to each file system, calculated before anything is loaded, and whether that fits.
+"""Calculates what a run writes to each file system, before anything is loaded, and checks that it fits.
 
 Quotas and network file systems can misreport their space, so a file of the archive's size is allocated before a run is
 refused. Each process extracts a compressed archive, or one in an older format than `torch_dist`, into the temporary
