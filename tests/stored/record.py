@@ -58,7 +58,7 @@ RUNS = {
     "adapters": ([*RUN, "model.peft.peft_scheme=lora", "model.peft.lora_tuning.adapter_dim=2"], 7),
     "finished": (RUN, None),
 }
-# Saves the state dicts of a script's own loop after two steps, and the losses of the three steps that follow.
+# Saves the state dicts and a checkpoint of an own loop after two steps, and the losses of the three steps that follow.
 OWN_LOOP = """
 import json
 
@@ -78,6 +78,7 @@ for name, settings in LOOPS.items():
     for _ in range(2):
         policy.learn(["the sun?"], ["the moon"], lr=1e-2)
     torch.save([policy.state_dict(), policy.get_optimizer().state_dict()], f"{name}.pt")
+    policy.save_checkpoint(name, 2)
     if name == "adapters":
         policy.save_to("adapters.nemo")
     losses[name] = [policy.learn(["the sun?"], ["the moon"]) for _ in range(3)]

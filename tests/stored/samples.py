@@ -3,7 +3,7 @@
 A sample has up to four working directories. `runs/` has runs of the Hydra script (`settings.json`) and of the command
 (`commands.json`), and the `exported` weights of the `finished` one. `jobs/` has the interrupted commands of
 `jobs.json`, and `python/` the interrupted run of `script.py`. `loops/` has the state dicts of the own loops in
-`loops.json`, with the losses that followed.
+`loops.json`, with the losses that followed, and from 0.16.0 their checkpoints.
 
 `0.15.0-zarr` has two runs of the Hydra script after two of four steps, each as a twin in zarr and in torch_dist.
 """
@@ -14,7 +14,7 @@ import tarfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-NEWEST = "0.15.0"
+NEWEST = "0.16.0"
 
 
 def unpack(version: str, folder: Path) -> Path:

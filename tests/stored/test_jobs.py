@@ -52,7 +52,10 @@ def assert_has(path, responses, rewards):
 @pytest.mark.parametrize(
     "case",
     slow_except(
-        ["0.7.0 generate", "0.14.0 generate", "0.14.0 evaluate", f"{NEWEST} generate", f"{NEWEST} evaluate"],
+        [
+            "0.7.0 generate",
+            *(f"{version} {job}" for version in ("0.14.0", "0.15.0", NEWEST) for job in ("generate", "evaluate")),
+        ],
         f"{NEWEST} generate",
     ),
 )
@@ -99,6 +102,7 @@ def test_a_setting_that_the_user_cannot_restore_hands_over_the_responses(repeat)
         ("0.4.0 score", "are now in rewards-responses.jsonl.0.4.0"),
         ("0.7.0 score", "saved rewards are discarded"),
         ("0.14.0 score", "have been scored before"),
+        ("0.15.0 score", "have been scored before"),
         (f"{NEWEST} score", "have been scored before"),
     ],
 )

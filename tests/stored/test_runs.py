@@ -55,7 +55,7 @@ def assert_continues(run, finishing):
 @pytest.mark.parametrize(
     "case",
     slow_except(
-        ["0.1.0 adapters", "0.2.0 in_the_middle", "0.5.0 adapters", "0.14.0 adapters", f"{NEWEST} adapters"],
+        ["0.2.0 in_the_middle", *(f"{version} adapters" for version in ("0.1.0", "0.5.0", "0.14.0", "0.15.0", NEWEST))],
         "0.1.0 adapters",
     ),
 )
@@ -64,10 +64,10 @@ def test_a_run_of_the_script_continues(tmp_path, case):
     folder = unpack(version, tmp_path) / "runs"
     arguments = [*json.loads((folder / "settings.json").read_text())[name], f"exp_manager.explicit_log_dir={name}"]
     output = assert_continues(folder / name, lambda: finish(SCRIPT, arguments, folder))
-    assert (OTHER_RULES in output) == (version not in ("0.14.0", NEWEST))
+    assert (OTHER_RULES in output) == (version not in ("0.14.0", "0.15.0", NEWEST))
 
 
-@pytest.mark.parametrize("version", slow_except(["0.4.0", "0.14.0", NEWEST], NEWEST))
+@pytest.mark.parametrize("version", slow_except(["0.4.0", "0.14.0", "0.15.0", NEWEST], "0.15.0"))
 def test_a_run_with_an_environment_continues(tmp_path, version):
     folder = unpack(version, tmp_path) / "jobs"
     arguments = json.loads((folder / "jobs.json").read_text())["train_episodes"]
@@ -75,7 +75,7 @@ def test_a_run_with_an_environment_continues(tmp_path, version):
     assert ("scored again" in output) == (version == "0.4.0")
     model = OmegaConf.load(folder / "episodes/.megatron-rs/settings.yaml").model
     assert (model.rs.selection.get("skip_failed") == "binary") == (version == "0.15.0")
-    assert not model.data.context_columns
+    assert model.data.context_columns == (version == NEWEST)
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_a_finished_run_of_the_command_opens_and_trains_further(tmp_path, versio
     assert OTHER_RULES not in finish(COMMAND, [*arguments, "trainer.rs.max_steps=3"], folder)
 
 
-@pytest.mark.parametrize("version", slow_except(["0.1.0", "0.8.0", "0.14.0", NEWEST], "0.1.0"))
+@pytest.mark.parametrize("version", slow_except(["0.1.0", "0.8.0", "0.14.0", "0.15.0", NEWEST], "0.1.0"))
 def test_a_finished_run_is_exported_reported_and_evaluated(tmp_path, monkeypatch, version):
     monkeypatch.chdir(unpack(version, tmp_path) / "runs")
     trained = "finished/checkpoints/megatron_gpt_rs_actor.nemo"
