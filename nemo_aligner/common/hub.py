@@ -11,6 +11,7 @@ from pathlib import Path
 from nemo_aligner.errors import ConfigError, one_line
 
 LFS_POINTER = b"version https://git-lfs."
+LONGEST_TIMEOUT_S = 24 * 86_400  # Linux polls for no longer; users set a larger one to mean no limit
 
 
 def check_is_fetched(file: Path) -> None:
@@ -101,6 +102,7 @@ def fetching(name: str, revision: str | None, kind: str) -> Iterator[None]:
     """
     from huggingface_hub import constants, errors
 
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, LONGEST_TIMEOUT_S)
     hub = constants.ENDPOINT
     page = f"{hub}/{name}" if kind == "model" else f"{hub}/datasets/{name}"
     log_in = "log in (hf auth login, or HF_TOKEN)"

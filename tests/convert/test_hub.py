@@ -80,6 +80,11 @@ def test_a_model_that_changes_meanwhile_is_fetched_as_it_was_at_one_moment(fetch
     assert config.read_text() == weights.read_text()
 
 
+def test_a_timeout_of_years_is_cut_to_what_linux_can_wait_for(fetched, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 10**12)
+    assert "config.json" in files_in(hub.local_model("small/one"))
+
+
 def test_a_tokenizer_needs_no_weights(fetched):
     assert files_in(hub.local_model("small/one@v1", needs_weights=False)) == sorted(SETTINGS)
 
