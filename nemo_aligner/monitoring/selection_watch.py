@@ -163,7 +163,11 @@ class SelectionWatch:
         threshold, name = acceptance.at_least, acceptance.reward
         rewards = table.get(f"{PART_PREFIX}{name}", table.reward)
         if source == "answers":
-            return "rejected", _REJECTS_REFERENCES
+            responses = flag_or_setting("--rollouts", "model.data.data_impl=rollouts")
+            return (
+                "rejected",
+                f"{_REJECTS_REFERENCES}, and otherwise run SFT on whole responses, with {responses}",
+            )
         if source == "file" or threshold != 1 or rewards.max() > 0 or rewards.nunique() > 1:
             highest = f"the highest reward was {rewards.max():.3g}"
             setting = flag_or_setting("--min-reward", "model.rs.accept.at_least")
@@ -175,15 +179,16 @@ class SelectionWatch:
     def _without_success(self, rollouts: Sequence[Rollout], acceptance: Acceptance, reward: float) -> tuple[str, str]:
         """Return the cause of a step in which all responses have the same failing `reward`."""
         references = self._score_references(rollouts)
+        samples = flag_or_setting("-n", "model.rs.num_rollouts_per_prompt")
+        more_chances = f"raise {samples}, or begin with easier prompts"
         if references is None:
-            samples = flag_or_setting("-n", "model.rs.num_rollouts_per_prompt")
-            return "wrong", f"no response was correct; raise {samples}, or begin with easier prompts"
+            return "wrong", f"no response was correct; {more_chances}"
         if self._acceptance is None:
             does_better = any(reference.reward is not None and reference.reward > reward for reference in references)
         else:
             does_better = any(map(acceptance.passes, references))
         if not over_ranks("MAX", int(does_better)):
-            return "rejected", _REJECTS_REFERENCES
+            return "rejected", f"no response was correct, and {_REJECTS_REFERENCES}, and otherwise {more_chances}"
         warm_up = flag_or_setting("--sft-epochs 3 and another --run", "model.rs.sft_steps=30 and another folder")
         remedy = f"run SFT on the reference answers first, or for longer: {warm_up}"
         return "wrong", f"no response was correct; {remedy}{_caveat(rollouts)}"
@@ -197,9 +202,8 @@ def _caveat(rollouts: Sequence[Rollout]) -> str:
     return SFT_ENDS_REASONING * any(each.has_reasoning for each in rollouts)
 
 
-_REJECTS_REFERENCES = (
-    "the reward rejects the reference answers, so it is broken, or asks for another form than they have; correct it"
-)
+# A reward may rightly ask for a form, such as a boxed answer, that a bare reference lacks.
+_REJECTS_REFERENCES = "the reward rejects the reference answers; correct it if it should accept them as they are"
 _ALL_SOLVED = (
     "each prompt had only correct or only wrong responses, and model.rs.selection skips such prompts; add prompts that "
     "the model solves sometimes"

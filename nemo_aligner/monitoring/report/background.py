@@ -60,7 +60,8 @@ class BackgroundPage:
 
 
 def _has_rollouts(run: Path) -> bool:
-    return any((run / "rollouts").glob("*.jsonl"))
+    """Return whether a rollout has been logged. The log of validation losses in that folder begins earlier."""
+    return any(any(run.glob(f"rollouts/{split}_rank*.jsonl")) for split in ("sft", "train", "val"))
 
 
 def _warn(run: Path, reason: str) -> None:

@@ -136,6 +136,8 @@ def test_a_page_is_written_beside_the_run(run, caplog):
     assert "report.html is not up to date" in caplog.text
     caplog.clear()
     shutil.rmtree(run / "rollouts")
+    (run / "rollouts").mkdir()
+    (run / "rollouts/validation_loss_rank0.jsonl").write_text('{"step": 0, "loss": 2.3}\n')
     page.finish()  # as a run that ended before its first responses
     assert not caplog.text
 
