@@ -3,14 +3,19 @@
 A replica is the model-parallel group; its source rank acts for it.
 """
 
+import threading
+import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from megatron.core import parallel_state
 
+from nemo_aligner.common.log import log
 from nemo_aligner.errors import ConfigError, RewardError, one_line
+
+PATIENCE_S = 20
 
 
 class FutureResult(ABC):
@@ -72,6 +77,42 @@ def fail_on_all_ranks(compute: Callable[[], Any], kind: type[Exception] = Reward
     for first_kind, message in filter(None, reports):
         raise failure or first_kind(message)
     return value
+
+
+def check_same_within_replica(rows: Iterable[torch.Tensor], name: str) -> None:
+    """Raise ValueError on all ranks of the replica unless they have the same `rows`, which are on the CPU. Collective.
+
+    Args:
+        name: what the error calls the rows, in the plural.
+    """
+    group = parallel_state.get_model_parallel_group()
+    if group.size() == 1:
+        return
+    checksums = [zlib.crc32(row.contiguous().numpy()) for row in rows]
+    of_ranks = [checksums] * group.size()
+    torch.distributed.all_gather_object(of_ranks, checksums, group)
+    if any(each != checksums for each in of_ranks):
+        raise ValueError(
+            f"the ranks {torch.distributed.get_process_group_ranks(group)} hold one model together, but have got "
+            f"different {name}; split the data by megatron-core's parallel_state.get_data_parallel_rank() and "
+            "get_data_parallel_world_size(), and shuffle it with the same seed on all ranks"
+        )
+
+
+def wait_for_all_ranks(method: str) -> None:
+    """Wait until all ranks have called this `method`, and say why if that takes long. Scripts often save on one."""
+    if world_size() == 1:
+        return
+    advice = f"{method} is waiting for the other ranks; all ranks must call it, not only the first"
+    reminder = threading.Timer(PATIENCE_S, log.warning, [advice])
+    reminder.start()
+    try:
+        torch.distributed.barrier()
+    except RuntimeError as error:  # another rank has ended
+        error.add_note(advice)
+        raise
+    finally:
+        reminder.cancel()
 
 
 def world_size() -> int:

@@ -11,7 +11,7 @@ from nemo_aligner.common.settings import value_at
 from nemo_aligner.common.stored_files import workspace
 from nemo_aligner.convert.export import nemo_to_hf
 from nemo_aligner.convert.export.peft_adapters import export_adapters
-from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process
+from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process, wait_for_all_ranks
 from nemo_aligner.distributed.collectives import over_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.layers.hooks import hooked_modules
@@ -22,9 +22,16 @@ from nemo_aligner.models.restore import load_checkpoint_model_config
 from nemo_aligner.run.storage.claim import report_displaced
 from nemo_aligner.run.storage.outputs import Outputs
 
+# Scripts for transformers save their tokenizer into the model's folder.
+_TOKENIZER_FILES = (
+    "tokenizer.json", "tokenizer_config.json", "chat_template.jinja", "special_tokens_map.json", "added_tokens.json",
+    "vocab.json", "merges.txt", "tokenizer.model",
+)  # fmt: skip
+
 
 def export_policy(policy: Policy, folder: Path, merge_adapters: bool) -> None:
     """Carry out the policy's `save_pretrained`. The first rank writes the folder. Collective."""
+    wait_for_all_ranks("save_pretrained")
     if not (merge_adapters or policy.use_peft):
         raise ConfigError("merge_adapters=False writes only LoRA adapters, but the model has none; leave it out")
     if added := list(policy.learner.added.by_name()):
@@ -72,7 +79,7 @@ def _check_only_the_loss_uses(policy: Policy, added: list[str]) -> None:
 
 def _outputs_for(folder: Path) -> Outputs:
     """Return the record of the files that `save_pretrained` has written into this folder, and so may replace."""
-    return Outputs(folder.with_name(f".{folder.name}.outputs.json"))
+    return Outputs(folder.with_name(f".{folder.name}.outputs.json"), overwritable=_TOKENIZER_FILES)
 
 
 def _export(policy: Policy, trained: Path, base: Path | None, folder: Path) -> None:

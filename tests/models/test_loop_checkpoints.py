@@ -270,3 +270,21 @@ def test_an_export_replaces_no_file_of_the_users(tmp_path):
     (tmp_path / "out/config.json").write_text("{}")
     with pytest.raises(ConfigError, match="has changed since"):
         policy.save_pretrained(tmp_path / "out")
+
+
+def test_a_script_may_save_its_tokenizer_into_the_same_folder(tmp_path):
+    policy = tiny(folder=tmp_path / "base")
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "base")
+    tokenizer.chat_template = "{{ messages[0].content }}"
+    folder = tmp_path / "out"
+    policy.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    for _ in range(2):
+        earlier = (folder / "model.safetensors").read_bytes()
+        update(policy, policy.get_optimizer())
+        policy.save_pretrained(folder)
+        assert (folder / "model.safetensors").read_bytes() != earlier
+        assert AutoTokenizer.from_pretrained(folder).chat_template == tokenizer.chat_template
+    (tmp_path / "other.jinja").write_text("{{ messages[-1].content }}!")
+    with pytest.raises(ConfigError, match=r"has your own chat_template\.jinja"):
+        load_policy(tmp_path / "base", chat_template=tmp_path / "other.jinja").save_pretrained(folder)

@@ -38,13 +38,15 @@ class Outputs:
 
     Args:
         record: a JSON file, which need not exist yet; None for a command that cannot be resumed.
+        overwritable: the files of a folder that a user may overwrite. They stay while our version of them is the same.
 
     Attributes:
         displaced: the actual path of each output whose requested path was taken, by the requested path.
         has_written: this command has published something.
     """
 
-    def __init__(self, record: Path | None):
+    def __init__(self, record: Path | None, overwritable: Collection[str] = ()):
+        self._overwritable = set(overwritable)
         self._record, self.displaced, self.has_written = record, dict[Path, Path](), False
         stored = {} if record is None else read_record(record)
         self._claimed: list[str] = stored.get("claimed", [])
@@ -151,6 +153,7 @@ class Outputs:
         for usual, spare in _SPARE_NAMES.items():
             if (staged / usual).is_file() and (_exists(path / usual) or _exists(path / spare)):
                 self._spare_users_file(staged, path, usual, spare)
+        overwritten = self._keep_overwritten_files(staged, path)
         names = _names_in(staged)
         # Without a record, no later command will ask whether these files are unchanged.
         files = dict.fromkeys(names, "") if self._record is None else None
@@ -160,7 +163,7 @@ class Outputs:
                     os.fsync(file.fileno())
             files = files or dict(zip(names, result(), strict=True))
         place = next(place for place in _places(path, staged.is_dir()) if self._try_place(staged, place, files))
-        self._written[self._key(place)], self.has_written = [files], True
+        self._written[self._key(place)], self.has_written = [files | overwritten], True
         if source is not None:
             self._sources[self._key(place)] = source
         self.save()
@@ -198,6 +201,26 @@ class Outputs:
             name = next((name for name in (usual, spare) if name in own or not _exists(path / name)), None)
             (staged / usual).unlink() if name is None else (staged / usual).replace(staged / name)
 
+    def _keep_overwritten_files(self, staged: Path, path: Path) -> Checksums:
+        """Delete the staged files that a user has overwritten at `path`, and return the checksums of our version.
+
+        Raises:
+            ConfigError: if our version of one has changed since, so that the user's may belong to another model.
+        """
+        if not self._overwritable:
+            return {}
+        written = {
+            name: checksum for files in self._written.get(self._key(path), []) for name, checksum in files.items()
+        }
+        present = _present(path, self._overwritable & written.keys())
+        overwritten = {name: written[name] for name, checksum in present.items() if checksum != written[name]}
+        if _present(staged, overwritten) != overwritten:
+            names = ", ".join(sorted(overwritten))
+            raise ConfigError(f"{path} has your own {names}, of another model; give another folder, or remove it")
+        for name in overwritten:
+            (staged / name).unlink()
+        return overwritten
+
     def _try_place(self, staged: Path, place: Path, files: Checksums) -> bool:
         key = self._key(place)
         is_other_kind = place.exists() and place.is_dir() != staged.is_dir()
@@ -224,7 +247,7 @@ class Outputs:
             return True
         own = self._own_files(path) if own is None else own
         versions = self._written.get(self._key(path), [])
-        others = {name for files in versions for name in files} - own - _EDITABLE
+        others = {name for files in versions for name in files} - own - _EDITABLE - self._overwritable
         is_half_replaced = len(versions) > 1 and path.is_dir()
         return (bool(own) or is_half_replaced) and not any(_exists(path / name) for name in others)
 

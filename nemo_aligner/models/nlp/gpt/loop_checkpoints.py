@@ -16,7 +16,7 @@ from nemo_aligner.checkpoint import loop_optimizers
 from nemo_aligner.checkpoint.finite import check_finite
 from nemo_aligner.checkpoint.loop_folder import TENSORS, find_checkpoint, read_loop_record, storable, writing_checkpoint
 from nemo_aligner.checkpoint.parameter_states import ParameterStates
-from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process
+from nemo_aligner.distributed.agreement import fail_on_all_ranks, from_first_process, wait_for_all_ranks
 from nemo_aligner.errors import ConfigError, naming
 from nemo_aligner.models.nlp.gpt.lora_base import check_base_is_saved, check_same_base, sample_of_policy
 from nemo_aligner.models.nlp.gpt.lora_settings import check_same_adapters
@@ -46,6 +46,7 @@ def save_checkpoint(policy: Policy, folder: str | Path, step: int, **objects: An
         NotFinite: if a weight is NaN or infinite.
         OSError: if a rank could not write.
     """
+    wait_for_all_ranks("save_checkpoint")
     step = operator.index(step)
     if step < 0:
         raise ValueError(f"step must be 0 or more, not {step}")

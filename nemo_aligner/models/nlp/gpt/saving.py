@@ -13,6 +13,7 @@ from nemo_aligner.checkpoint.added_weights import ADDED_WEIGHTS_KEY, append_adde
 from nemo_aligner.checkpoint.atomic_archive import writing_atomically
 from nemo_aligner.checkpoint.finite import check_finite
 from nemo_aligner.common.stored_files import FORMAT_KEY, SETTINGS_FORMAT
+from nemo_aligner.distributed.agreement import wait_for_all_ranks
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.models.nlp.gpt.lora import adapters_of, sharded_adapters
 from nemo_aligner.models.nlp.gpt.operations import operation
@@ -33,6 +34,7 @@ def save_to(policy: Policy, save_path: str | Path) -> None:
         NotFinite: if a weight is NaN or infinite.
         OSError: if a rank could not write.
     """
+    wait_for_all_ranks("save_to")
     path = Path(save_path)
     if path.is_dir():
         raise ConfigError(f"{path} is a folder; give the archive's path, such as {path}/model.nemo")
