@@ -11,7 +11,6 @@ from nemo.collections.nlp.parts.megatron_trainer_builder import MegatronTrainerB
 from nemo.utils.callbacks import NeMoModelCheckpoint
 from omegaconf import DictConfig, OmegaConf, open_dict
 from pytorch_lightning.callbacks import ModelSummary, RichModelSummary
-from pytorch_lightning.strategies import DDPStrategy
 from pytorch_lightning.trainer import call
 from pytorch_lightning.trainer.states import TrainerFn
 from pytorch_lightning.trainer.trainer import Trainer
@@ -153,8 +152,6 @@ def init_using_ptl(ptl_trainer: Trainer, ptl_model, train_dataloader, train_ds) 
     ptl_trainer._callback_connector._attach_model_logging_functions()
     call._call_setup_hook(ptl_trainer)
     call._call_configure_model(ptl_trainer)
-    if ptl_trainer.world_size == 1 and isinstance(ptl_trainer.strategy, DDPStrategy):
-        ptl_trainer.strategy._ddp_kwargs.setdefault("init_sync", False)  # or it broadcasts all weights to itself
     ptl_trainer.strategy.setup(ptl_trainer)
     for optimizer in ptl_trainer.strategy.optimizers:
         adam_step.restore_on_load(optimizer)

@@ -473,6 +473,7 @@ def test_lightnings_loops_name_ours(tiny_nemo, loop):
         (lambda policy: policy.bfloat16(), "choose its precision when you load it"),
         (lambda policy: policy.to(torch.float16), "choose its precision when you load it"),
         (lambda policy: policy.register_forward_hook(print), r"a module of named_modules\(\)"),
+        (torch.nn.parallel.DistributedDataParallel, "remove the wrapper"),
         (lambda policy: policy.manual_backward(None), "get_loss_and_metrics"),
         (lambda policy: policy.clip_gradients(None, 1.0), r"train_utils\.clip_gradients"),
         (lambda policy: type(policy).from_pretrained("a/b"), "load_policy"),

@@ -1,6 +1,7 @@
 """The actor in a script's own loop: partial and changed configs, LoRA through the mixin, optimizers, wrong batches."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from transformers import LlamaForCausalLM
 from nemo_aligner import load_policy
 from nemo_aligner.configuration.command_line import configuration
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.batch_checks import checked_rows
 from nemo_aligner.models.nlp.gpt.megatron_gpt_rs_actor import MegatronGPTRSModel
 from nemo_aligner.run.loading import model_cache
 from nemo_aligner.testing import save_tiny_model, tiny_policy
@@ -404,11 +406,24 @@ LEFT_PADDED = {"response_tokens": torch.tensor([[0, 0, 5, 6]]), "mask": torch.te
         ({"response_lengths": torch.tensor([9, 2, 5, 6])}, "row 1 of the batch's mask trains on padding"),
         (LEFT_PADDED, "row 0 of the batch's response_tokens is padded on the left"),
         ({"attention_mask": (torch.arange(9) >= torch.tensor([[0], [0], [1], [0]]))}, "row 2 .* padded on the left"),
+        ({"attention_mask": (torch.arange(9) != 1).expand(4, 9)}, "attention_mask is 0 before a trained token"),
     ],
 )
 def test_a_malformed_training_batch(shared, changes, message):
     with pytest.raises(ValueError, match=message):
         shared.get_loss_and_metrics(BATCH | changes, forward_only=True)
+
+
+def test_left_padding_with_zeros_is_found_if_the_tokenizer_pads_with_another_id():
+    with pytest.raises(ValueError, match="padded on the left"):
+        checked_rows(LEFT_PADDED, SimpleNamespace(eos_id=2, pad_id=2), vocab_size=10)
+
+
+def test_an_attention_mask_may_hide_the_last_trained_token(shared):
+    """Scripts make such a mask by comparing the ids with the padding token, which often is the EOS token too."""
+    last = (BATCH["mask"] * torch.arange(1, 9)).amax(dim=1, keepdim=True).clamp(min=1)
+    batch = BATCH | {"attention_mask": torch.arange(9) < last}
+    assert shared.get_loss_and_metrics(batch, forward_only=True)[0] == loss_of(shared)
 
 
 def test_other_dtypes_and_small_masks_give_the_same_loss(shared):

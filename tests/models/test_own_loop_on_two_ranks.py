@@ -1,11 +1,16 @@
 """Losses through autograd, loaded rewards and a loop's checkpoints, in each layout of two ranks."""
 
 import itertools
+import os
+import time
+from unittest import mock
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM
 
 from nemo_aligner import load_policy, load_reward
+from nemo_aligner.distributed import agreement
 from nemo_aligner.errors import ConfigError
 from nemo_aligner.testing import save_tiny_model
 from nemo_aligner.testing.tiny_models import convert_on_cpu
@@ -127,6 +132,40 @@ def rewards_and_a_random_loss(rank, root):
 def test_the_ranks_of_a_replica_agree_on_rewards_and_on_a_random_loss(roots):
     first, second = run_ranks(rewards_and_a_random_loss, 2, roots["llama"])
     assert first == second
+
+
+def with_the_habits_of_ddp(rank, root, scratch, layout):
+    os.environ |= {"LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "0", "TORCHELASTIC_RUN_ID": "test"}  # as torchrun sets them
+    policy = load_policy(root / "model/model.nemo", "model.rs.length_params.max_length=3", *LAYOUTS[layout])
+    with pytest.raises(NotImplementedError, match="remove the wrapper"):
+        torch.nn.parallel.DistributedDataParallel(policy)
+    own_rows = uneven_batch(seed=rank)
+    for call in (
+        lambda: policy.token_logprobs(own_rows, grad=True),
+        lambda: policy.get_loss_and_metrics(own_rows, forward_only=False),
+        lambda: policy.infer({"text": own_rows["response_tokens"][:1], "length": torch.tensor([5])}),
+        lambda: policy.respond(["a", "b"][rank:]),
+    ):
+        with pytest.raises(ValueError, match="get_data_parallel_rank"):
+            call()
+    batch = uneven_batch()
+    tokens = batch["response_tokens"]
+    logits = AutoModelForCausalLM.from_pretrained(root / "model")(tokens).logits
+    expected = logits[:, :-1].log_softmax(-1).gather(-1, tokens[:, 1:, None])[..., 0] * batch["mask"]
+    torch.testing.assert_close(policy.token_logprobs(batch), expected)
+    if layout == "tp":
+        torch.testing.assert_close(policy(tokens), logits)
+    with mock.patch.object(agreement, "PATIENCE_S", 0), mock.patch.object(agreement.log, "warning") as warning:
+        warning.side_effect = lambda message: (scratch / f"warning_{rank}").write_text(message)
+        while rank == 1 and not (scratch / "warning_0").exists():
+            time.sleep(0.05)
+        policy.save_to(scratch / "saved.nemo")
+
+
+@pytest.mark.parametrize("layout", ["tp", "pp"])
+def test_the_habits_of_ddp_scripts_are_right_or_loud(roots, tmp_path, layout):
+    run_ranks(with_the_habits_of_ddp, 2, roots["llama"], tmp_path, layout)
+    assert "save_to is waiting for the other ranks" in (tmp_path / "warning_0").read_text()
 
 
 def train_and_save(rank, root, scratch, layout, overrides):

@@ -2,8 +2,8 @@
 
 - NeMo builds them, and parallel experts, only with `megatron_amp_O2`, which in float32 has nothing to do, and then
   cannot wrap the model.
-- Without O2 it wraps the model in torch's DDP, which sees no parameters, as the chunks are in a plain list. DDP's
-  communication is disabled anyway; see `optim/plain.py`. It would also give all replicas the first one's experts.
+- Without O2 it wraps the model in torch's DDP, whose communication it disables. That would give all replicas the
+  first one's experts. A model with a `learner` reduces its own gradients, and so is never wrapped.
 - Megatron exchanges activations and gradients in one batch of P2P operations, in which the messages between two ranks
   are matched by order alone. In a pipeline of two, the previous stage is also the next, and each silently takes the
   other's gradients for activations. (Megatron's training script refuses such a pipeline; the library does not.)
@@ -26,7 +26,8 @@ def apply() -> None:
         return
 
     def configure_ddp_of_whole_models(self):
-        if _is_whole(self.model.cfg) or self.model.megatron_amp_O2 or self.model.with_distributed_adam:
+        is_left_to_nemo = _is_whole(self.model.cfg) and not hasattr(self.model, "learner")
+        if is_left_to_nemo or self.model.megatron_amp_O2 or self.model.with_distributed_adam:
             configure_ddp(self)
         else:
             self._model = self.model

@@ -24,7 +24,7 @@ def checked_prompts(batch: Mapping, tokenizer: Any, vocab_size: int) -> list[tor
             f"the batch's length must count the tokens of each row of text {list(text.shape)}, but it is "
             f"{lengths.tolist()!s:.80}"
         )
-    is_padding = torch.isin(text, torch.tensor([0, *_padding_ids(tokenizer)])) | (text < 0)
+    is_padding = torch.isin(text, _padding_ids(tokenizer)) | (text < 0)
     for row, length in enumerate(lengths.tolist()):
         num_padding = (width - length) or 2  # a length may count the padding; a single such token may be BOS
         if length > 0 and is_padding[row, :num_padding].all() and not is_padding[row, -1]:
@@ -38,7 +38,7 @@ def checked_rows(batch: Mapping, tokenizer: Any, vocab_size: int) -> tuple[torch
 
     Raises:
         ValueError: if either is missing or malformed, if the mask reaches past the batch's `response_lengths`, or if a
-            row is padded on the left.
+            row has padding before a trained token.
     """
     tokens, mask = _integers(batch, "response_tokens", "B", "S"), _tensor(batch, "mask").float()
     _check_ids(tokens, "response_tokens", vocab_size)
@@ -59,8 +59,14 @@ def checked_rows(batch: Mapping, tokenizer: Any, vocab_size: int) -> tuple[torch
                 f"row {row} of the batch's mask trains on padding, past its response_lengths; these lengths include "
                 "the prompt, and entry t of the mask belongs to token t + 1"
             )
-    for row in _rows_with(is_trained & _is_left_padded(batch, tokens, is_trained, tokenizer)[:, None]):
+    is_padding = _padding_of(batch, tokens, is_trained, tokenizer)
+    for row in _rows_with(is_trained & is_padding[:, :1]):
         raise ValueError(f"row {row} of the batch's response_tokens is padded on the left; {_PAD_ON_THE_RIGHT}")
+    for row in _rows_with(is_trained & (is_padding.cumsum(dim=1)[:, :-1] > 0)):
+        raise ValueError(
+            f"row {row} of the batch's attention_mask is 0 before a trained token, but the model attends to all "
+            "earlier tokens; remove those tokens if they are padding, and otherwise leave out attention_mask"
+        )
     return tokens, mask
 
 
@@ -86,21 +92,25 @@ def checked_ids(ids: torch.Tensor | Sequence[int], mask: torch.Tensor, vocab_siz
     return tensor
 
 
-def _is_left_padded(batch: Mapping, tokens: torch.Tensor, is_trained: torch.Tensor, tokenizer: Any) -> torch.Tensor:
-    """Return which rows begin with padding, bool [B].
+def _padding_of(batch: Mapping, tokens: torch.Tensor, is_trained: torch.Tensor, tokenizer: Any) -> torch.Tensor:
+    """Return which tokens are known to be padding, bool [B, S].
 
     An `attention_mask` as in transformers shows that. Otherwise it takes two untrained padding tokens, because a single
     one may be the BOS token.
     """
     attended = batch.get("attention_mask")
     if isinstance(attended, torch.Tensor) and attended.shape == tokens.shape:
-        return attended[:, 0].cpu() == 0
-    begins_with_padding = torch.isin(tokens[:, :2], torch.tensor(_padding_ids(tokenizer))).all(dim=1)
-    return begins_with_padding & ~is_trained[:, :1].any(dim=1)
+        return attended.cpu() == 0
+    begins_with_padding = torch.isin(tokens[:, :2], _padding_ids(tokenizer)).all(dim=1)
+    is_padding = torch.zeros_like(tokens, dtype=torch.bool)
+    is_padding[:, :1] = (begins_with_padding & ~is_trained[:, :1].any(dim=1))[:, None]
+    return is_padding
 
 
-def _padding_ids(tokenizer: Any) -> list[int]:
-    return [token for token in (tokenizer.eos_id, getattr(tokenizer, "pad_id", None)) if token is not None]
+def _padding_ids(tokenizer: Any) -> torch.Tensor:
+    """Return the ids with which scripts pad: the tokenizer's, and 0, the default of torch's `pad`."""
+    ids = (0, tokenizer.eos_id, getattr(tokenizer, "pad_id", None))
+    return torch.tensor([token for token in ids if token is not None])
 
 
 def _rows_with(is_found: torch.Tensor) -> list[int]:

@@ -14,6 +14,7 @@ from torch.nn.functional import pad
 
 from nemo_aligner.common.tensors import round_up
 from nemo_aligner.data.rollout import is_intact, sequence_weights
+from nemo_aligner.distributed.agreement import check_same_within_replica
 from nemo_aligner.distributed.collectives import of_all_replicas
 from nemo_aligner.layers.packing import rows_of
 from nemo_aligner.models.nlp.gpt import passes
@@ -37,7 +38,7 @@ class BatchShare:
 
     Raises:
         ValueError: as in `checked_rows`; for a negative mask, malformed weights, or weights together with a loss that
-            is normalized per micro-batch.
+            is normalized per micro-batch; if the ranks of the replica have different batches.
     """
 
     def __init__(self, policy: passes.PipelineModel, batch: Mapping):
@@ -47,6 +48,8 @@ class BatchShare:
             tokens, mask = checked_rows(batch, policy.tokenizer, passes.vocab_size(policy))
             batch, width = {**batch, "response_tokens": tokens, "mask": mask}, tokens.size(1)
         self.batch, self._rows, self._weights = batch, rows_of(batch), sequence_weights(batch)
+        if not policy.learner.is_exclusive:
+            check_same_within_replica((part for ids, mask in self._rows for part in (ids, mask != 0)), "batches")
         self.num_rows, self._size = len(self._rows), policy.cfg.micro_batch_size
         multiple = parallel_state.get_tensor_model_parallel_world_size() if policy.trains_with_sequence_parallel else 1
         self.width: int = round_up(max(2, width), multiple)

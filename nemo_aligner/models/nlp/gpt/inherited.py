@@ -7,6 +7,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from nemo_aligner.layers.hooks import is_of_a_library
+from nemo_aligner.models.nlp.gpt.protocol import Policy
 
 _ADVICE = {
     (
@@ -43,6 +44,7 @@ _ADVICE = {
     ),
 }
 _CLASS_METHODS = ("from_pretrained", "load_from_checkpoint")
+_READ_BY_DDP = "_ddp_params_and_buffers_to_ignore"  # before it overwrites all ranks' shards with the first rank's
 
 
 def refusing_unsupported_methods[Class: type](policy_class: Class) -> Class:
@@ -60,6 +62,16 @@ def refusing_unsupported_methods[Class: type](policy_class: Class) -> Class:
 
     policy_class.register_forward_hook = register_forward_hook  # type: ignore[attr-defined]
     return policy_class
+
+
+def get_attribute(policy: Policy, name: str) -> Any:
+    """Return a parameter, buffer or module as torch does. Raises NotImplementedError if torch's DDP is asking."""
+    if name == _READ_BY_DDP:
+        raise NotImplementedError(
+            "the policy cannot be wrapped in DistributedDataParallel; remove the wrapper, since the policy averages "
+            "its replicas' gradients itself"
+        )
+    return torch.nn.Module.__getattr__(policy, name)
 
 
 def _refusal(message: str) -> Callable[..., NoReturn]:

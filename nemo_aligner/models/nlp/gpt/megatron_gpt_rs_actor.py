@@ -54,7 +54,7 @@ from nemo_aligner.models.nlp.gpt import (
 )
 from nemo_aligner.models.nlp.gpt.batch_checks import checked_prompts
 from nemo_aligner.models.nlp.gpt.direct_settings import DirectSettings
-from nemo_aligner.models.nlp.gpt.inherited import refusing_unsupported_methods
+from nemo_aligner.models.nlp.gpt.inherited import get_attribute, refusing_unsupported_methods
 from nemo_aligner.models.nlp.gpt.length_strategy import generate_arguments
 from nemo_aligner.models.nlp.gpt.operations import allow_frozen_embedding_, operation
 from nemo_aligner.models.nlp.gpt.passes import PackedPasses, is_loss_per_micro_batch, vocab_size
@@ -421,6 +421,7 @@ class MegatronGPTRSModel(NLPAdapterModelMixin, MegatronGPTModel, AlignableGenera
 
     # Further methods, each of which is defined beside its subject
 
+    __getattr__ = get_attribute
     __setattr__ = module_tree.set_attribute
     _apply = module_tree.apply_to_tensors
     forward = module_tree.forward

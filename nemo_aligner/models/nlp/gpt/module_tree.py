@@ -10,8 +10,10 @@ from typing import Any
 
 import torch
 from megatron.core import parallel_state
+from megatron.core.tensor_parallel import gather_from_tensor_model_parallel_region
 
 from nemo_aligner.errors import ConfigError
+from nemo_aligner.models.nlp.gpt.passes import PipelineModel, vocab_size
 from nemo_aligner.models.nlp.gpt.protocol import Policy
 
 
@@ -90,13 +92,13 @@ def apply_to_tensors(policy: Policy, fn: Callable, recurse: bool = True) -> Poli
 
 
 def forward(
-    policy: Policy,
+    policy: PipelineModel,
     tokens: torch.Tensor,
     text_position_ids: torch.Tensor | None = None,
     attention_mask: torch.Tensor | None = None,
     labels: torch.Tensor | None = None,
 ) -> torch.Tensor:
-    """Return this rank's logits [B, S, V / TP], or with `labels` the losses [B, S]. `backward()` works on both.
+    """Return the logits [B, S, V], or with `labels` the losses [B, S], on each rank. `backward()` works on both.
 
     Args:
         tokens, text_position_ids, labels: int64 [B, S] on the device; the labels are the next tokens.
@@ -113,4 +115,7 @@ def forward(
         policy.learner.follow_parameters()
     (model,) = _outermost(policy)
     with policy.randomness.agreed_within_replica():
-        return model(tokens, text_position_ids, attention_mask, labels=labels)
+        output = model(tokens, text_position_ids, attention_mask, labels=labels)
+    if labels is not None:
+        return output
+    return gather_from_tensor_model_parallel_region(output)[..., : vocab_size(policy)]

@@ -12,6 +12,7 @@ from megatron.core import parallel_state
 from nemo_aligner.common.device import current_device
 from nemo_aligner.common.overrides import is_overridden
 from nemo_aligner.data.rollout import Prompt, Rollout
+from nemo_aligner.distributed.agreement import check_same_within_replica
 from nemo_aligner.generation.environments import Environments
 from nemo_aligner.generation.kv_cache import usable_memory
 from nemo_aligner.generation.need import Need
@@ -148,6 +149,8 @@ class Sampler:
         """Return one rollout for each prompt. `response_ids` choose their random streams; None takes new ones."""
         policy = self._policy
         with self.sampling():
+            if not policy.learner.is_exclusive:
+                check_same_within_replica((prompt.tokens for prompt in prompts), "prompts")
             request = self.request()
             inference_limits.check_lengths(prompts, request.max_length, policy.cfg, policy.transformer_config)
             if is_overridden(policy.generate):
@@ -209,6 +212,7 @@ class Sampler:
         with having_tools() as environments, self._entered(), contextlib.ExitStack() as stack:
             stack.callback(self.release)  # an abandoned iterator leaves sequences in the engine
             with self.sampling(changes, environments):
+                check_same_within_replica((prompt.tokens for prompt in prompts), "prompts")
                 groups = self._policy.roll_out([[prompt] for prompt in prompts], n) if prompts else iter(())
             while True:
                 with own_autograd_modes(has_gradients=False), evaluating(self._mode.modules), self.changing(changes):
