@@ -46,7 +46,8 @@ _IN_WORDS = {
 def another_run(folder: Path, key: str, earlier_value: object) -> ConfigError:
     """Return the error for a command whose setting `key` makes it another run than the one in `folder`."""
     name = _IN_WORDS.get(key, key)
-    difference = f"no {name}" if earlier_value is None else f"another {name}, {earlier_value}"
+    unset = "several rewards, or none" if name == "reward" else f"no {name}"
+    difference = unset if earlier_value is None else f"another {name}, {earlier_value}"
     return ConfigError(f"{folder} holds a run with {difference}, which this one would continue; give another --run")
 
 
