@@ -10,8 +10,8 @@ from tests.support.rounding import TINY_BACKWARD, assert_only_rounding
 from tests.support.tiny import load_actor, save_tiny_llama
 from tests.support.training_steps import make_batch
 
-# Tokens per pack -> packs. The 32 rows have 220 tokens, and two stages get at least 8 packs, and an even number.
-NUM_PACKS = {None: 32, 1000: 8, 22: 12}
+# Tokens per pack -> packs. The 24 trained rows have 220 tokens; two stages get at least 8 packs, and an even number.
+NUM_PACKS = {None: 24, 1000: 8, 22: 12}
 
 
 def steps(rank, archive):

@@ -250,7 +250,7 @@ class PackedPasses:
         """Pack the sequences `rows`, whose padded length would be `width`, into micro-batches, and return these packs.
 
         If the loss is averaged within each micro-batch, each sequence stays in its micro-batch. With pipeline
-        parallelism there are `num_microbatches` packs, unless a pack size is configured.
+        parallelism there are `num_microbatches` packs, unless there are fewer rows or a pack size is configured.
         """
         config = self._policy.model_parallel_config
         num_stages = parallel_state.get_pipeline_model_parallel_world_size()
@@ -272,6 +272,9 @@ class PackedPasses:
                 share_up_to=max_tokens if max_tokens and fuses_all_layers(self._gpt_model) else 0,
             )
 
+        if has_stages and not in_order:  # an empty pack would take as long as the longest one
+            num_rows = sum(bool(weights.any()) for _, weights in rows)
+            num_microbatches = min(num_microbatches, round_up(max(1, num_rows), num_stages))
         if has_stages and self.settings.max_tokens_per_pack is not None:
             fewest = len(packed(num_microbatches, self.settings.max_tokens_per_pack))
             # Virtual stages need a multiple of the number of stages.
