@@ -107,7 +107,10 @@ def wait_for_all_ranks(method: str) -> None:
     reminder = threading.Timer(PATIENCE_S, log.warning, [advice])
     reminder.start()
     try:
-        torch.distributed.barrier()
+        # A barrier of all ranks would pair with the one at which a script's other ranks wait for the first.
+        for group in (parallel_state.get_model_parallel_group(), parallel_state.get_data_parallel_group()):
+            if group.size() > 1:
+                torch.distributed.barrier(group)
     except RuntimeError as error:  # another rank has ended
         error.add_note(advice)
         raise

@@ -1,4 +1,4 @@
-"""Keeps the ranks' copies of a weight equal, whatever a script has done to them."""
+"""Keeps the ranks' copies of a weight equal, and its shards apart, whatever a script has done to them."""
 
 from collections.abc import Iterable, Sequence
 
@@ -30,6 +30,30 @@ def equalize_(weights: Sequence[Parameter], group: ProcessGroup) -> list[Paramet
     for weight in differing:
         torch.distributed.broadcast(weight.data, group=group, group_src=0)
     return differing
+
+
+def check_shards_differ(parameters: Sequence[Parameter]) -> bool:
+    """Check that no script has summed the gradients of different tensor-parallel shards. Collective over these ranks.
+
+    Returns:
+        Whether that could be checked, which takes a shard whose gradient is not zero.
+
+    Raises:
+        RuntimeError: if all shards have the same gradients.
+    """
+    group = parallel_state.get_tensor_model_parallel_group()
+    if group.size() == 1:
+        return True
+    shards = [each for each in parameters if getattr(each, "tensor_model_parallel", False)]
+    own = [each.grad.norm(dtype=torch.float32).item() for each in shards if each.grad is not None]
+    of_ranks = [own] * group.size()
+    torch.distributed.all_gather_object(of_ranks, own, group)
+    if any(own) and all(norms == own for norms in of_ranks):
+        raise RuntimeError(
+            "different shards of the weights have the same gradient, as after an all_reduce of grad; remove that, "
+            "and any division of the loss by the world size, since the policy averages its replicas' gradients itself"
+        )
+    return any(map(any, of_ranks))
 
 
 def equalize_chunks_(weights: Sequence[Parameter]) -> list[Parameter]:

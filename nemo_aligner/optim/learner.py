@@ -89,6 +89,7 @@ class Learner:
         self._is_prepared = False
         self._is_stepping = False
         self._has_discarded_gradient = False
+        self._has_checked_shards = False
         self._clipped_norm: float | None = None
         self._grow: Callable[[Sequence[Parameter]], None] | None = None
         self._replaced_by_adapters: set[Parameter] = set()
@@ -483,8 +484,11 @@ class Learner:
 
         Raises:
             NotFinite: if that has happened in several steps in a row.
+            RuntimeError: as in `check_shards_differ`.
         """
         if self._is_gradient_finite():
+            if not (self.is_exclusive or self._has_checked_shards):
+                self._has_checked_shards = copies.check_shards_differ(self.kind.parameters)
             if not self._has_discarded_gradient:  # a script's second optimizer finds no gradient at all
                 self.num_skipped_steps = 0
             if not self._replaced_by_adapters:

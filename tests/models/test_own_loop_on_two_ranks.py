@@ -155,11 +155,26 @@ def with_the_habits_of_ddp(rank, root, scratch, layout):
     torch.testing.assert_close(policy.token_logprobs(batch), expected)
     if layout == "tp":
         torch.testing.assert_close(policy(tokens), logits)
+        policy.token_logprobs(batch, grad=True).sum().backward()
+        for parameter in policy.parameters():
+            torch.distributed.all_reduce(parameter.grad)
+        with pytest.raises(RuntimeError, match="as after an all_reduce"):
+            torch.optim.SGD(policy.parameters()).step()
+    else:
+        two_rows = list(zip(tokens[:2], batch["mask"][:2], strict=True))
+        assert len(policy.packed_passes.pack(two_rows, width=20, num_microbatches=64)) == 2
     with mock.patch.object(agreement, "PATIENCE_S", 0), mock.patch.object(agreement.log, "warning") as warning:
         warning.side_effect = lambda message: (scratch / f"warning_{rank}").write_text(message)
-        while rank == 1 and not (scratch / "warning_0").exists():
-            time.sleep(0.05)
-        policy.save_to(scratch / "saved.nemo")
+        if rank == 1:
+            script_barrier = torch.distributed.barrier(async_op=True)
+            while not (scratch / "warning_0").exists():
+                time.sleep(0.05)
+            time.sleep(0.5)
+            assert not script_barrier.is_completed()
+        agreement.wait_for_all_ranks("save_to")
+    if rank == 0:
+        torch.distributed.barrier()
+    policy.save_to(scratch / "saved.nemo")
 
 
 @pytest.mark.parametrize("layout", ["tp", "pp"])

@@ -106,9 +106,15 @@ def forward(
 
     Raises:
         RuntimeError: with pipeline parallelism.
+        ValueError: for a padding mask as in transformers.
     """
     if parallel_state.get_pipeline_model_parallel_world_size() > 1:
         raise RuntimeError("forward cannot run a pipeline of stages; call get_loss_and_metrics or token_logprobs")
+    if attention_mask is not None and attention_mask.dim() != 4:
+        raise ValueError(
+            f"attention_mask must be bool [B, 1, S, S], not {list(attention_mask.shape)}; pad on the right, and leave "
+            "it out"
+        )
     if text_position_ids is None:
         text_position_ids = torch.arange(tokens.size(1), device=tokens.device).expand_as(tokens)
     if torch.is_grad_enabled():
