@@ -58,9 +58,7 @@ quickstart: $(INSTALLED)
 
 # Three processes suit two cores, as tests often wait for others that they start; more threads would only wait for each
 # other. Files start in the order of collection, in which tests/conftest.py puts the longest, tests/end_to_end, first.
-# By default, malloc returns memory to the system at once, and the tests then spend a tenth of their time in page faults.
-MALLOC := MALLOC_TOP_PAD_=16777216 MALLOC_TRIM_THRESHOLD_=268435456 MALLOC_MMAP_THRESHOLD_=33554432
-PYTEST := OMP_NUM_THREADS=1 $(MALLOC) $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 20
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n 3 --dist loadfile --no-loadscope-reorder --durations 20
 # The tests of the Triton kernels run in its interpreter, and so in processes of their own. TRITON is the version; the
 # interpreter of 3.6 fails with NumPy 2.4.
 TRITON ?= 3.9.0

@@ -30,7 +30,6 @@ os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 def prepare_libraries():
     from tests.support import shortcuts
 
-    shortcuts.schedule_without_preemption()
     shortcuts.start_worker_server()
 
     import torch

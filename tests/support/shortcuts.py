@@ -10,7 +10,6 @@ TEST_UNPATCHED_LIBRARIES=1 turns off the patches of OmegaConf, xdist and Triton'
 
 import contextlib
 import functools
-import gc
 import importlib
 import os
 import ssl
@@ -41,16 +40,7 @@ def apply():
     # Each client of an endpoint loads the system's certificates, although the tests' servers use plain HTTP.
     ssl.create_default_context = functools.cache(ssl.create_default_context)
     recovery.gc_frozen = contextlib.nullcontext  # the heap is frozen already, and the end of a run would unfreeze it
-    gc.set_threshold(200_000)  # with Python's default, collections scan the same live objects again and again
     importlib.import_module("sympy.physics.units")  # or each forked math grader imports it
-
-
-def schedule_without_preemption():
-    """Keep a thread that wakes up from displacing another, in this process and its children.
-
-    With more ranks than cores, Gloo's threads otherwise spin on locks whose holders they have displaced.
-    """
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def start_worker_server():
