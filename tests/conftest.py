@@ -16,6 +16,7 @@ from pathlib import Path
 import huggingface_hub.constants
 import pytest
 
+from nemo_aligner.common.hub import LONGEST_TIMEOUT_S
 from nemo_aligner.common.log import NOTE, log, note_once, warn_once
 from nemo_aligner.distributed.launch.fast_imports import long_lived_objects, owning_the_process
 
@@ -24,6 +25,9 @@ pytest.register_assert_rewrite("tests.support")  # its checks show their values 
 _MODEL_CACHE = tempfile.TemporaryDirectory(prefix="model_cache_")  # the tests must not evict the user's models
 os.environ["HF_ASSETS_CACHE"] = huggingface_hub.constants.HF_ASSETS_CACHE = _MODEL_CACHE.name
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+# As in our own downloads, for those of transformers.
+huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT = min(huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT, LONGEST_TIMEOUT_S)
+os.environ["HF_HUB_ETAG_TIMEOUT"] = str(huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT)
 
 
 @functools.cache  # a forked worker of xdist has them already
