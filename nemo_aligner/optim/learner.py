@@ -89,6 +89,7 @@ class Learner:
         self._is_prepared = False
         self._is_stepping = False
         self._has_discarded_gradient = False
+        self._has_run_backward = False
         self._has_checked_shards = False
         self._clipped_norm: float | None = None
         self._grow: Callable[[Sequence[Parameter]], None] | None = None
@@ -338,6 +339,7 @@ class Learner:
         self.added.begin_backward()
         self.kind.begin_backward()
         self.is_in_backward = True
+        self._has_run_backward = True
         self._has_discarded_gradient = False
         self._clipped_norm = None
         self._choose_fusion()
@@ -487,7 +489,8 @@ class Learner:
             RuntimeError: as in `check_shards_differ`.
         """
         if self._is_gradient_finite():
-            if not (self.is_exclusive or self._has_checked_shards):
+            # Gradients that a test has set by hand may well be equal.
+            if self._has_run_backward and not (self.is_exclusive or self._has_checked_shards):
                 self._has_checked_shards = copies.check_shards_differ(self.kind.parameters)
             if not self._has_discarded_gradient:  # a script's second optimizer finds no gradient at all
                 self.num_skipped_steps = 0
