@@ -13,6 +13,7 @@ import torch
 from megatron.core import parallel_state
 
 from nemo_aligner.common.log import log
+from nemo_aligner.distributed.collectives import of_all_ranks
 from nemo_aligner.errors import ConfigError, RewardError, one_line
 
 PATIENCE_S = 20
@@ -89,9 +90,7 @@ def check_same_within_replica(rows: Iterable[torch.Tensor], name: str) -> None:
     if group.size() == 1:
         return
     checksums = [zlib.crc32(row.contiguous().numpy()) for row in rows]
-    of_ranks = [checksums] * group.size()
-    torch.distributed.all_gather_object(of_ranks, checksums, group)
-    if any(each != checksums for each in of_ranks):
+    if any(each != checksums for each in of_all_ranks(checksums, group)):
         raise ValueError(
             f"the ranks {torch.distributed.get_process_group_ranks(group)} hold one model together, but have got "
             f"different {name}; split the data by megatron-core's parallel_state.get_data_parallel_rank() and "

@@ -25,7 +25,11 @@ def over_ranks(reduce: str, number: float, group: ProcessGroup | None = None) ->
 
 def of_all_replicas[T](own: T) -> list[T]:
     """Each data-parallel replica's object, in their order; all ranks of the data-parallel group must call it."""
-    group = parallel_state.get_data_parallel_group()
+    return of_all_ranks(own, parallel_state.get_data_parallel_group())
+
+
+def of_all_ranks[T](own: T, group: ProcessGroup) -> list[T]:
+    """Return each rank's object, in the group's order; all ranks of the group must call it."""
     gathered = [own] * group.size()
     torch.distributed.all_gather_object(gathered, own, group)
     return gathered

@@ -8,6 +8,7 @@ from torch.distributed import ProcessGroup
 from torch.nn import Parameter
 
 from nemo_aligner.common.device import current_device
+from nemo_aligner.distributed.collectives import of_all_ranks
 from nemo_aligner.layers.mixture_layer import is_of_parallel_expert
 
 
@@ -46,8 +47,7 @@ def check_shards_differ(parameters: Sequence[Parameter]) -> bool:
         return True
     shards = [each for each in parameters if getattr(each, "tensor_model_parallel", False)]
     own = [each.grad.norm(dtype=torch.float32).item() for each in shards if each.grad is not None]
-    of_ranks = [own] * group.size()
-    torch.distributed.all_gather_object(of_ranks, own, group)
+    of_ranks = of_all_ranks(own, group)
     if any(own) and all(norms == own for norms in of_ranks):
         raise RuntimeError(
             "different shards of the weights have the same gradient, as after an all_reduce of grad; remove that, "
