@@ -474,7 +474,6 @@ def test_lightnings_loops_name_ours(tiny_nemo, loop):
         (lambda policy: policy.to(torch.float16), "choose its precision when you load it"),
         (lambda policy: policy.register_forward_hook(print), r"a module of named_modules\(\)"),
         (torch.nn.parallel.DistributedDataParallel, "remove the wrapper"),
-        (lambda policy: policy(torch.ones(1, 2).long(), attention_mask=torch.ones(1, 2)), "pad on the right"),
         (lambda policy: policy.manual_backward(None), "get_loss_and_metrics"),
         (lambda policy: policy.clip_gradients(None, 1.0), r"train_utils\.clip_gradients"),
         (lambda policy: type(policy).from_pretrained("a/b"), "load_policy"),
@@ -482,5 +481,10 @@ def test_lightnings_loops_name_ours(tiny_nemo, loop):
     ],
 )
 def test_what_cannot_work_names_what_does(call, advice):
-    with pytest.raises((NotImplementedError, ConfigError, ValueError), match=advice):
+    with pytest.raises((NotImplementedError, ConfigError), match=advice):
         call(tiny())
+
+
+def test_forward_refuses_a_padding_mask():
+    with pytest.raises(ValueError, match="pad on the right"):
+        tiny()(torch.ones(1, 2).long(), attention_mask=torch.ones(1, 2))
