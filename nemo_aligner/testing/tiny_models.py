@@ -50,6 +50,9 @@ _OF_FAMILIES: dict[str, dict[str, Any]] = {
     "nemotron_h": {"tie_word_embeddings": False},
     "granitemoehybrid": {"layer_types": ["mamba", "attention"] * 2},
 }
+# Gemma 4 leaves the scaling of attention scores to its learned norms. With norms near one, a random model is chaotic:
+# in transformers alone, bf16 changes the gradient by half.
+_GEMMA4_QUERY_SCALE = 1 / 8
 _CHAT_TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}" + END + "{% endfor %}"
     "{% if add_generation_prompt %}assistant: {% endif %}"
@@ -124,9 +127,11 @@ def save_tiny_model(folder: str | Path, model_type: str = "llama", seed: int = 0
     sizes = sizes_for(config_class, SIZES | _FURTHER_SIZES | _VOCABULARY) | _OF_FAMILIES.get(model_type, {}) | config
     with torch.random.fork_rng(devices=[]):
         model = random_model(transformers.AutoModelForCausalLM.from_config, config_class, seed, **sizes)
-        for parameter in model.parameters():
+        for name, parameter in model.named_parameters():
             if parameter.ndim == 1:  # norms start as ones, which would hide a kernel that ignores them
                 parameter.data += 0.2 * torch.randn_like(parameter)
+            if model_type.startswith("gemma4") and "q_norm" in name:
+                parameter.data *= _GEMMA4_QUERY_SCALE
     transformers.logging.disable_progress_bar()
     model.should_save_on_this_rank = lambda is_main_process: True  # every rank has a folder of its own
     model.bfloat16().float().save_pretrained(folder)

@@ -63,10 +63,6 @@ def write_model(case, root):
         return
     save_tiny_model(folder, case["family"], **config_of(case))
     tensors = load_file(folder / "model.safetensors")
-    if case["family"] == "gemma4_text":
-        # It does not scale its attention scores, so random weights make training chaotic: in transformers alone, noise
-        # of 1e-7 in the weights moves the gradient's norm by 2 % within four steps.
-        tensors = {name: tensor / 8 if "q_norm" in name else tensor for name, tensor in tensors.items()}
     flat = torch.cat([tensor.flatten() for tensor in tensors.values()])
     noise = torch.randn(flat.shape, generator=torch.Generator().manual_seed(0)) / 50
     bits = torch.where(flat == 0, noise, flat).bfloat16().float().view(torch.int32)
