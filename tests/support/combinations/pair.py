@@ -103,6 +103,16 @@ class Pair:
         return {int(places.min()): (places, a, b) for _, places, a, b in found}
 
     @torch.no_grad()
+    def own_flat(self):
+        """Return the policy's whole weights in the form of `Reference.flat`."""
+        shards = [(self.places[name], weight) for name, weight in self.policy.named_parameters() if name in self.places]
+        flat = torch.full_like(self.reference.flat(), torch.nan)
+        for of_rank in of_ranks([(places[places >= 0], weight.float()[places >= 0]) for places, weight in shards]):
+            for places, values in of_rank:
+                flat[places] = values
+        return flat
+
+    @torch.no_grad()
     def both_weights(self):
         flat = self.reference.flat()
         both = {}
@@ -137,13 +147,18 @@ class Pair:
 
     @torch.no_grad()
     def check_greedy(self, rows):
-        """Check pairs of a prompt and a response."""
+        """Check pairs of a prompt and a response against transformers with the policy's weights, and those weights.
+
+        The reference's own weights would not do: after four steps in bf16, a logit of transformers itself can be 2.5
+        away from that after the same steps in float32.
+        """
+        self.check_weights()
         tokens = torch.nn.utils.rnn.pad_sequence([torch.cat(row) for row in rows], batch_first=True)
-        logits = self.reference.logits(tokens)[:, :-1]
+        logits = self.reference.logits(tokens, self.own_flat(), self.own_adapters())[:, :-1]
         gaps = logits.max(-1).values - logits.gather(-1, tokens[:, 1:, None])[..., 0]
         spans = [slice(len(prompt) - 1, len(prompt) + len(response) - 1) for prompt, response in rows]
         gap = max(gaps[row, span].max().item() for row, span in enumerate(spans))
-        agree(gap <= (0.9 if self.is_bf16 else 2e-3), f"a greedy token is {gap:.3g} below the best logit")
+        agree(gap <= (0.6 if self.is_bf16 else 2e-3), f"a greedy token is {gap:.3g} below the best logit")
 
     # Inputs
 

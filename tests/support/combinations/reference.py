@@ -33,16 +33,16 @@ class Reference:
     def leaves(self):
         return [*self.weights.values(), *(matrix for _, *matrices in self.adapters.values() for matrix in matrices)]
 
-    def logits(self, tokens):
-        flat = self.flat()
-        for places, a, b in self.adapters.values():
+    def logits(self, tokens, flat, adapters):
+        for places, a, b in adapters.values():
             flat = flat.index_add(0, places.flatten(), (self.scale * b @ a).flatten())
         parts = flat.tensor_split(self.ends[:-1])
         weights = {name: part.view_as(old) for (name, old), part in zip(self.weights.items(), parts, strict=True)}
         return torch.func.functional_call(self.model, weights, (tokens,), {"use_cache": False}).logits
 
     def logprobs(self, tokens):
-        return self.logits(tokens)[:, :-1].log_softmax(-1).gather(-1, tokens[:, 1:, None])[..., 0]
+        logits = self.logits(tokens, self.flat(), self.adapters)
+        return logits[:, :-1].log_softmax(-1).gather(-1, tokens[:, 1:, None])[..., 0]
 
     def loss(self, batches):
         batch = {key: torch.cat([replica[key] for replica in batches]) for key in batches[0]}
