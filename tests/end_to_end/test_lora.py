@@ -264,7 +264,7 @@ def run_layout(
     if world_size == 1:
         Path(checkpoint).mkdir()
         dist_checkpointing.save(model.sharded_state_dict(), checkpoint)
-    expected = {name: weight.clone() for name, weight in flat(model.state_dict()).items() if "adapter" in name}
+    expected = {name: weight.clone() for name, weight in model.state_dict().items() if "adapter" in name}
     loaded = flat(dist_checkpointing.load(model.sharded_state_dict(), checkpoint))
     in_checkpoint = all(torch.equal(loaded[name], weight) for name, weight in expected.items())
     model.save_to(f"{folder}/adapters_{tp}_{pp}_{vpp}_{dp_size}.nemo")
@@ -283,7 +283,7 @@ def flat(state: dict) -> dict[str, torch.Tensor]:
     """The weights of all virtual stages in one dict, instead of one dict per stage."""
     if "model_0" not in state:
         return state
-    return {f"{chunk} {name}": weight for chunk, weights in state.items() for name, weight in weights.items()}
+    return {f"{chunk}.{name}": weight for chunk, weights in state.items() for name, weight in weights.items()}
 
 
 def weights(model, of=lambda parameter: parameter) -> dict[str, list]:
