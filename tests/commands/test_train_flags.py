@@ -8,23 +8,22 @@ import pytest
 from omegaconf import OmegaConf
 
 from nemo_aligner.commands.resolver import automatic as train_settings
-from nemo_aligner.commands.resolver.stored_run import StoredRun
 from nemo_aligner.configuration.config_checks import check_rs_config
 from nemo_aligner.configuration.scoring import Scoring
 from nemo_aligner.distributed.launch.launcher import is_first_process, started_layout
-from nemo_aligner.errors import ConfigError
 from nemo_aligner.package_info import __version__
 from nemo_aligner.rewards.environments.state import ENVIRONMENT_REWARD
 from nemo_aligner.rewards.functions.instances import default_num_workers
 from nemo_aligner.rewards.names import GRADERS
 from nemo_aligner.run.first_checks import check_files_and_rewards
 from nemo_aligner.run.user_code import UserCode
-from tests.support.commands import DATA, dry_run, invoke
+from tests.support.commands import DATA, dry_run, in_a_process, invoke
 from tests.support.resolving import request_of, values_of
 from tests.support.tiers import exhaustive
 from tests.support.working_config import config
 
 __all__ = ["dry_run", "invoke"]  # fixtures
+BY_THE_SUM = ["--min-reward", "none"]
 
 
 def test_flags_set_their_keys_and_a_dry_run_needs_no_weights(dry_run, tiny_hf):
@@ -95,7 +94,7 @@ def test_derived_values_follow_flags_when_a_dry_run_is_reused(dry_run, tiny_nemo
     assert "#   model.optim.sched.min_lr: 0.0001" in text
 
 
-@pytest.mark.parametrize("others", [[], ["--reward", "math"]])
+@pytest.mark.parametrize("others", [[], ["--reward", "math", *BY_THE_SUM]])
 @pytest.mark.exhaustive
 def test_reward_workers_apply_to_each_reward(dry_run, tiny_nemo, others):
     Path("run.yaml").write_text(dry_run(tiny_nemo, *DATA, *others, "--reward-workers", 2)[1])
@@ -109,30 +108,23 @@ def test_each_built_in_grader_gets_several_workers_by_default(dry_run, tiny_nemo
     monkeypatch.setattr(train_settings, "default_num_workers", lambda target, **_: default_num_workers(target, False))
     monkeypatch.setattr("joblib.cpu_count", lambda: 4)
     for flags, expected in (([], 3), (["--reward-workers", 1], 1), (["+model.rs.rewards.math.num_workers=2"], 2)):
-        rewards = dry_run(tiny_nemo, *DATA, "--reward", "math", *flags)[0].model.rs.rewards
+        rewards = dry_run(tiny_nemo, *DATA, "--reward", "math", *BY_THE_SUM, *flags)[0].model.rs.rewards
         assert (rewards.math.num_workers, rewards.length.get("num_workers", 1)) == (expected, 1)
 
 
 @pytest.mark.exhaustive
-def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other_rewards(dry_run, tiny_nemo):
-    earlier, changed, other = (
-        dry_run(tiny_nemo, *DATA, "--reward", *flags)[0]
-        for flags in (
-            ["math"],
-            ["math", "--timeout", 900, "--reward-workers", 2, "--reward-sees", "full"],
-            ["exact_match"],
-        )
-    )
-    Path("run/checkpoints").mkdir(parents=True)
-    Path("run/checkpoints/run.nemo").touch()
-    OmegaConf.save(earlier, "run.yaml")
-    request = request_of("model", {"prompts": ["prompts.jsonl"], "reward": ["math"]})
-    StoredRun(Path("run"), {}, changed).check(request, bool)
-    with pytest.raises(ConfigError, match=r"run holds a run with another model\.rs\.rewards"):
-        StoredRun(Path("run"), {}, other).check(request, bool)
-    changed.model.data.every_turn = True
-    with pytest.raises(ConfigError, match="run holds a run without --every-turn; leave out that flag"):
-        StoredRun(Path("run"), {}, changed).check(request, bool)
+def test_a_run_with_several_rewards_resumes_with_other_limits_but_not_with_other_rewards(dry_run, invoke, tiny_nemo):
+    command = [tiny_nemo, *DATA, *BY_THE_SUM, "--run", "run", "--max-length", 4, "--train-on-truncated"]
+    in_a_process("train", *command, "--reward", "math", "--max-steps", 1)
+    command += ["--max-steps", 2]
+    limits = ["--timeout", 900, "--reward-workers", 2, "--reward-sees", "full"]
+    assert dry_run(*command, "--reward", "math", *limits)[0].model.rs.rewards.math.num_workers == 2
+    for flags, problem in (
+        (["--reward", "exact_match"], "run holds a run with another model.rs.rewards"),
+        (["--reward", "math", "--every-turn"], "run holds a run without --every-turn; leave out that flag"),
+    ):
+        result = invoke("train", *command, *flags, "--dry-run")
+        assert result.exit_code == 2 and problem in result.output, result.output
 
 
 @pytest.mark.slow
