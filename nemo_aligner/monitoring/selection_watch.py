@@ -164,10 +164,7 @@ class SelectionWatch:
         rewards = table.get(f"{PART_PREFIX}{name}", table.reward)
         if source == "answers":
             responses = flag_or_setting("--rollouts", "model.data.data_impl=rollouts")
-            return (
-                "rejected",
-                f"{_REJECTS_REFERENCES}, and otherwise run SFT on whole responses, with {responses}",
-            )
+            return "rejected", f"{_REJECTS_REFERENCES}; if not, run SFT on whole responses with {responses}"
         if source == "file" or threshold != 1 or rewards.max() > 0 or rewards.nunique() > 1:
             highest = f"the highest reward was {rewards.max():.3g}"
             setting = flag_or_setting("--min-reward", "model.rs.accept.at_least")
@@ -188,7 +185,7 @@ class SelectionWatch:
         else:
             does_better = any(map(acceptance.passes, references))
         if not over_ranks("MAX", int(does_better)):
-            return "rejected", f"no response was correct, and {_REJECTS_REFERENCES}, and otherwise {more_chances}"
+            return "rejected", f"no response was correct, and {_REJECTS_REFERENCES}; if not, {more_chances}"
         warm_up = flag_or_setting("--sft-epochs 3 and another --run", "model.rs.sft_steps=30 and another folder")
         remedy = f"run SFT on the reference answers first, or for longer: {warm_up}"
         return "wrong", f"no response was correct; {remedy}{_caveat(rollouts)}"
@@ -203,7 +200,7 @@ def _caveat(rollouts: Sequence[Rollout]) -> str:
 
 
 # A reward may rightly ask for a form, such as a boxed answer, that a bare reference lacks.
-_REJECTS_REFERENCES = "the reward rejects the reference answers; correct it if it should accept them as they are"
+_REJECTS_REFERENCES = "the reward rejects the reference answers; if it should accept them, correct it"
 _ALL_SOLVED = (
     "each prompt had only correct or only wrong responses, and model.rs.selection skips such prompts; add prompts that "
     "the model solves sometimes"
