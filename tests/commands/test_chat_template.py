@@ -38,7 +38,7 @@ def test_the_flag_reaches_training_and_a_rows_column_wins(invoke, model):  # noq
         row["chat_template_kwargs"] = {"enable_thinking": True}
     write("chats.jsonl", rows)
     command = "train", model, "--prompts", "chats.jsonl", *REWARD, "--max-length", "4", "-n", "2", "--run", "run"
-    in_a_process(*command, *OFF, "--max-steps", "1")
+    in_a_process(*command, *OFF, "--train-on-truncated", "--max-steps", "1")
     in_a_process(*command, "--max-steps", "2")  # a resumed run keeps the setting
     lines = [*read("run/rollouts/train_rank0.jsonl"), *read("run/rollouts/val_rank0.jsonl")]
     assert {line["step"] for line in lines} == {0, 1, 2}

@@ -100,7 +100,8 @@ def test_a_served_function_gets_prompts_and_reasoning(cli, function_server):
 @pytest.mark.exhaustive
 def test_labels_and_long_texts(cli, tmp_path):
     folder = save_classifier(tmp_path / "two", num_labels=2, max_position_embeddings=64)
-    write("r.jsonl", [{"question": "q", "response": "a"}, {"question": "q", "response": "x y " * 100}])
+    responses = ["a", "x y " * 100, "b", "y x " * 100]  # a single row without a reward would be no failure
+    write("r.jsonl", [{"question": "q", "response": response} for response in responses])
     assert "choose one with --kwargs '{label: LABEL_1}'" in cli("score r.jsonl --reward", folder, code=2)
     assert "unscored 50%" in cli('score r.jsonl --kwargs {"label":1} --reward', folder, code=1)
     assert "exceed the reward model's 64" in read("r.jsonl")[1]["details"]["unjudged"]
