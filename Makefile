@@ -127,9 +127,11 @@ browser: | $(INSTALLED)-test-slow
 browser slurm .megatron .transformers4 .mistral .servers: | $(INSTALLED)
 	@tests/install_programs.sh $(BIN) $@
 
-# All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size.
+# All commands in docs/ as they stand there, with their output; the slow tests run them at a tiny size. Some guides
+# train for longer than the suite's time limit for a test.
 test-docs: $(INSTALLED)-test-slow $(SMOLLM2).nemo
-	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 tests/end_to_end/test_manual.py --slow-docs
+	$(PYTEST) -n 2 --dist load --maxschedchunk 1 -rP --durations 0 --timeout 0 -o faulthandler_timeout=0 \
+		tests/end_to_end/test_manual.py --slow-docs
 
 # configs/gpt_rs_actor.yaml, the tables of settings.md, and flags.md in docs/reference/, after a change to a setting or flag.
 settings: $(INSTALLED)
