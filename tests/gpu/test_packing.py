@@ -125,7 +125,7 @@ def test_products_are_added_in_float32():
 def test_norms_in_bfloat16_compute_in_float32(name):
     module = norm(name, dtype=torch.bfloat16).cuda()
     hidden = (torch.randn(64, 8, generator=torch.Generator().manual_seed(0)) * 300 + 50).bfloat16()
-    assert _has_kernel(hidden.cuda(), module.weight, module.bias, module.is_rms)
+    assert _has_kernel(hidden.cuda(), module.weight, module.bias)
     scale = module.weight.detach().cpu().bfloat16()
     expected = rms_formula(hidden, scale) if name == "RMSNorm" else None
     if expected is None:
